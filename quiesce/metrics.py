@@ -28,7 +28,8 @@ from quiesce.fsm.ports.outcome import (
 )
 from quiesce.fsm.ports.participant import Outcome
 from quiesce.monitoring.watch import outcome_to_json
-from quiesce.participants.controller.costs import MEANINGS, Costs
+from quiesce.participants.controller.costs import Costs
+from quiesce.participants.controller.reported import MEANINGS
 from quiesce.participants.local.participant import LocalRollouts
 from quiesce.util.importing import missing_extra
 

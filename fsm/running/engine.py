@@ -23,6 +23,7 @@ from typing import Any, Literal, TypeGuard, TypeVar, overload
 
 from attrs import evolve
 
+from quiesce.fsm.ports.activity import Activity
 from quiesce.fsm.ports.config import Duration, EngineConfig, seconds
 from quiesce.fsm.ports.outcome import (
     Aborted,
@@ -50,7 +51,7 @@ from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.store import Fence, Store
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running import gc_control, outcome_builder, restore_steps
-from quiesce.fsm.running.execution import Activity, BackgroundHold, Execution, preflight_activity
+from quiesce.fsm.running.execution import BackgroundHold, Execution, preflight_activity
 from quiesce.fsm.running.locks import HoldLock, Leftovers, OperationLock
 from quiesce.fsm.running.operation import SLOW_STORE, Operation, gather_or_cancel
 from quiesce.fsm.running.operation_steps import AnchorSource, Barrier, EngineContext

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 
 from attrs import evolve, frozen
 
+from quiesce.fsm.ports.activity import Activity
 from quiesce.fsm.ports.outcome import AbortReason, Cause, SnapshotRejected
 from quiesce.fsm.ports.participant import overridden_hook
 from quiesce.fsm.running.machine import Machine
@@ -39,25 +40,6 @@ class QueuedEvent:
     name: str
     cause: Cause | None = None
     epoch: int | None = None
-
-
-@frozen
-class Activity:
-    """What the engine is doing now. Times are in seconds.
-
-    Attributes:
-        waiting: The names that each participant is waiting for.
-        then: The state that follows at the deadline, or the current state if none does.
-    """
-
-    operation: str
-    label: str
-    state: str
-    step: str | None
-    since_s: float
-    left_s: float | None
-    waiting: Mapping[str, tuple[str, ...]]
-    then: str
 
 
 def preflight_activity(operation: Operation, waiting: Mapping[str, tuple[str, ...]]) -> Activity:

@@ -38,13 +38,7 @@ from quiesce.models.apis.api import Action
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.arrays import with_arrays
 from quiesce.participants.controller.cleanup import AckOutbox, Reconciler
-from quiesce.participants.controller.costs import (
-    UNUSED,
-    Costs,
-    capture_keys,
-    count_tokens,
-    live_turns,
-)
+from quiesce.participants.controller.costs import Costs, capture_keys, count_tokens, live_turns
 from quiesce.participants.controller.dispatch import (
     ChangeNotifier,
     DispatchGate,
@@ -64,7 +58,8 @@ from quiesce.participants.controller.ledger import (
 )
 from quiesce.participants.controller.loader import Loader, StepLoader, switches_data_set
 from quiesce.participants.controller.losses import RestoreLosses, discarded_work
-from quiesce.participants.controller.recoveries import Recoveries, Waiting
+from quiesce.participants.controller.recoveries import Recoveries
+from quiesce.participants.controller.reported import UNUSED, Waiting
 from quiesce.participants.controller.restoring import (
     GAVE_UP,
     NOT_IN_GYM,

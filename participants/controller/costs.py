@@ -10,33 +10,16 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
 from itertools import repeat
 from operator import itemgetter
-from typing import Literal
 
 from attrs import field, frozen
 
 from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.controller.reported import MEANINGS, RESTORE, Name
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, batches
 from quiesce.participants.gym.protocol.wire import capture_key
 
-Name = Literal[
-    "turns_redone", "tokens_redone", "rollouts_dropped", "rollouts_masked", "rollouts_recovered",
-    "start_overs", "ends", "held_s",
-]  # fmt: skip
-MEANINGS: Mapping[Name, str] = {
-    "turns_redone": "Model calls whose replies were thrown away",
-    "tokens_redone": "Tokens that those calls had generated",
-    "rollouts_dropped": "Rollouts of groups that were dropped",
-    "rollouts_masked": "Rollouts that were left out of their group after an outage",
-    "rollouts_recovered": "Rollouts that continued after their server was lost",
-    "start_overs": "Histories that were thrown away",
-    "ends": "Replies of agent servers",
-    "held_s": "Seconds for which rollouts were held",
-}
-RESTORE = "restore"
-STEP_MISMATCH = "step_mismatch"  # A restore treated a step as trained, but the trainer repeats it.
-UNUSED = "unused"  # A model call was captured, but is in no history.
 MAX_COUNT = 2.0**63
 
 

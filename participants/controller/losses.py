@@ -8,7 +8,8 @@ from collections.abc import Mapping, Sequence, Sized
 
 from attrs import frozen
 
-from quiesce.participants.controller.costs import RESTORE, STEP_MISMATCH, Costs
+from quiesce.participants.controller.costs import Costs
+from quiesce.participants.controller.reported import RESTORE, STEP_MISMATCH
 from quiesce.participants.controller.state import Loaded
 from quiesce.participants.controller.training_queue import SAME_NUMBER
 from quiesce.participants.data_plane.packed import get_packed

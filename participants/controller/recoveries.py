@@ -4,25 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from attrs import frozen
-
 from quiesce.participants.controller.costs import Costs
 from quiesce.participants.controller.ledger import RolloutLedger
 from quiesce.participants.gym.protocol.wire import RunReply, capture_key
 from quiesce.util.cancellation import CallCanceller
-
-
-@frozen
-class Waiting:
-    """The rollouts that are blocked by a lost or unreachable server.
-
-    Attributes:
-        rollouts: How many have not continued since then.
-        servers: The servers that did not respond when they were last tried.
-    """
-
-    rollouts: int = 0
-    servers: tuple[str, ...] = ()
 
 
 class Recoveries:

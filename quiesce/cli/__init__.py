@@ -5,47 +5,74 @@ from __future__ import annotations
 import os
 import sys
 
-from quiesce.cli.adopt import ADOPT
 from quiesce.cli.command import Command, parse, print_problem
-from quiesce.cli.demo import DEMO
-from quiesce.cli.list_snapshots import LIST
-from quiesce.cli.plan import PLAN
-from quiesce.cli.prune import PRUNE
-from quiesce.cli.replay import REPLAY
-from quiesce.cli.report import REPORT
-from quiesce.cli.rollout import ROLLOUT
-from quiesce.cli.rollouts import ROLLOUTS
-from quiesce.cli.run import FORK, RUN
-from quiesce.cli.show import SHOW
-from quiesce.cli.sign import SIGN
-from quiesce.cli.state_machines import CHECK, DIAGRAM
-from quiesce.cli.status import STATUS
-from quiesce.cli.trace import TRACE
-from quiesce.cli.verify import VERIFY
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.running import gc_control
 from quiesce.query.locations import INTERRUPTED, OK, REFUSED, Failed, explain_os_error
 
 # The subcommands, in the order in which `quiesce --help` lists them.
 COMMANDS: tuple[Command, ...] = (
-    RUN,
-    FORK,
-    LIST,
-    SHOW,
-    VERIFY,
-    PRUNE,
-    ADOPT,
-    SIGN,
-    ROLLOUTS,
-    ROLLOUT,
-    REPORT,
-    REPLAY,
-    STATUS,
-    TRACE,
-    PLAN,
-    DIAGRAM,
-    CHECK,
-    DEMO,
+    Command(
+        "run", "play every task of a file; the same command continues after a crash", json=False
+    ),
+    Command("fork", "play new rollouts from a turn of an earlier one"),
+    Command(
+        "list",
+        "list the snapshots of a root; * marks those that restore() chooses from",
+        signed=True,
+        aliases=("ls",),
+        module="list_snapshots",
+    ),
+    Command(
+        "show",
+        "describe a snapshot: its contents, its writer, and which rollouts resume or start over",
+        signed=True,
+    ),
+    Command(
+        "verify",
+        "check that snapshots are intact: their checksums and the references between their parts",
+        signed=True,
+    ),
+    Command(
+        "prune",
+        "delete old snapshots from a root that no trainer is using",
+        signed=True,
+        destructive=True,
+    ),
+    Command(
+        "adopt",
+        "give a copied or renamed snapshot folder its original name, so that it can be restored",
+        signed=True,
+        destructive=True,
+    ),
+    Command(
+        "sign", "verify existing snapshots, and sign them with a key", signed=True, destructive=True
+    ),
+    Command(
+        "rollouts",
+        "list saved and archived rollouts with their task, turns, tokens, reward and outcome",
+        signed=True,
+    ),
+    Command("rollout", "show one rollout as a conversation", signed=True),
+    Command("report", "write a page about a run or a job, or compare two"),
+    Command(
+        "replay",
+        "check changed agent code against saved rollouts, without a model or tools",
+        signed=True,
+    ),
+    Command("status", "show what the trainer is saving or waiting for"),
+    Command("trace", "show the timeline of a save: its steps and its calls to servers"),
+    Command("plan", "estimate how often to save and what a crash costs"),
+    Command(
+        "diagram",
+        "for quiesce's developers: print an internal state machine as a Mermaid diagram",
+        json=False,
+    ),
+    Command(
+        "check",
+        "for quiesce's developers: model-check its state machines (to check snapshots, use verify)",
+    ),
+    Command("demo", "run rollouts, kill them, restore them, and check the results", json=False),
 )
 
 
@@ -63,7 +90,7 @@ def main(arguments: list[str] | None = None) -> int:
     args = parse(COMMANDS, sys.argv[1:] if arguments is None else arguments)
     command: Command = args.command
     try:
-        return command.run(args)
+        return command.load().execute(args)
     except Failed as error:
         print_problem(command.name, str(error))
         return error.code

@@ -6,19 +6,19 @@ import argparse
 
 from attrs import asdict
 
-from quiesce.cli.command import Command, print_result
+from quiesce.cli.command import print_result
 from quiesce.query.locations import OK, USAGE, Failed, root_of
 from quiesce.storage.folder.maintenance import rename_back
 from quiesce.storage.format.names import long_id
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce adopt` to its parser."""
     parser.add_argument("root", help="the snapshot root; stop its trainer first")
     parser.add_argument("folder", help="the name or path of the folder to rename, inside the root")
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce adopt`, and return its exit code."""
     root = root_of(args.root)
     if not args.folder.strip():
@@ -27,13 +27,3 @@ def _run(args: argparse.Namespace) -> int:
     adopted = rename_back(root, folder, args.key)
     print_result(args, asdict(adopted), [str(adopted)])
     return OK
-
-
-ADOPT = Command(
-    "adopt",
-    "rename a copied or renamed snapshot folder to its original name, so that it can be restored",
-    _arguments,
-    _run,
-    signed=True,
-    destructive=True,
-)

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import importlib
 import json
 import math
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from importlib import metadata
 from itertools import islice
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 from attrs import frozen
 
@@ -43,13 +43,21 @@ TRAINER_VERBS = ("save", "restore", "resume")
 # -- output and argument types ---------------------------------------------------------------------
 
 
+class CommandModule(Protocol):
+    """What the module of a subcommand defines."""
+
+    def add_arguments(self, parser: argparse.ArgumentParser) -> None: ...
+
+    def execute(self, args: argparse.Namespace) -> int:
+        """Run the command, and return its exit code."""
+
+
 @frozen
 class Command:
     """One subcommand.
 
     Attributes:
-        arguments: Adds the command's arguments to its parser.
-        run: Runs the command and returns the exit code.
+        module: The name of its module in this package, if that is not its own name.
         signed: It reads snapshots, and takes `--key-file`.
         json: It takes `--json`; see `print_result`.
         destructive: It deletes or changes snapshots, so it is never suggested for a typo.
@@ -57,12 +65,15 @@ class Command:
 
     name: str
     what: str
-    arguments: Callable[[argparse.ArgumentParser], None]
-    run: Callable[[argparse.Namespace], int]
+    module: str = ""
     aliases: tuple[str, ...] = ()
     signed: bool = False
     json: bool = True
     destructive: bool = False
+
+    def load(self) -> CommandModule:
+        """Import its module. No command waits for the imports of the others."""
+        return importlib.import_module(f"quiesce.cli.{self.module or self.name}")
 
 
 def print_problem(command: str, problem: str) -> None:
@@ -244,8 +255,8 @@ class Parser(argparse.ArgumentParser):
         return [first[2:] for first, *_ in filter(None, names) if first.startswith("--")]
 
 
-def parsers(commands: Sequence[Command]) -> tuple[Parser, Mapping[str, Parser]]:
-    """Return the main parser, and the parsers of the subcommands by name and alias."""
+def main_parser(commands: Sequence[Command]) -> Parser:
+    """Return the parser that lists the subcommands in its help."""
     main = Parser(
         prog="quiesce",
         description="Run task files, and inspect and manage snapshots of unfinished rollouts.",
@@ -254,32 +265,36 @@ def parsers(commands: Sequence[Command]) -> tuple[Parser, Mapping[str, Parser]]:
     main.add_argument("-V", "--version", action="store_true", help="print the version and exit")
     subparsers = main.add_subparsers(title="commands", metavar="COMMAND")
     for command in commands:
-        parser = subparsers.add_parser(
-            command.name, aliases=command.aliases, help=command.what, description=command.what
-        )
-        parser.set_defaults(command=command)
-        command.arguments(parser)
-        if command.signed:
-            add_key(parser)
-        if command.json:
-            parser.add_argument("--json", action="store_true", help="print JSON")
-    return main, subparsers.choices
+        subparsers.add_parser(command.name, aliases=command.aliases, help=command.what)
+    return main
+
+
+def parser_of(command: Command) -> Parser:
+    """Return the parser of one subcommand."""
+    parser = Parser(prog=f"quiesce {command.name}", description=command.what)
+    parser.set_defaults(command=command)
+    command.load().add_arguments(parser)
+    if command.signed:
+        add_key(parser)
+    if command.json:
+        parser.add_argument("--json", action="store_true", help="print JSON")
+    return parser
 
 
 def parse(commands: Sequence[Command], words: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments, or print help, the version or a usage error and raise SystemExit."""
     name, *rest = _command_first(words) or [""]
-    named = [command for command in commands if name in (command.name, *command.aliases)]
-    main, by_name = parsers(named or commands)
-    if name in HELP:
-        main.print_help()
+    command = next((each for each in commands if name in (each.name, *each.aliases)), None)
+    if command is None:
+        main = main_parser(commands)
+        if name in HELP:
+            main.print_help()
+        elif name in VERSION:
+            print_lines([f"quiesce {_version()}"])
+        else:
+            main.error(_no_command(name, commands))
         main.exit()
-    if name in VERSION:
-        print_lines([f"quiesce {_version()}"])
-        main.exit()
-    if name not in by_name:
-        main.error(_no_command(name, commands))
-    parser = by_name[name]
+    parser = parser_of(command)
     # Intermixed parsing allows an option between two arguments, but mishandles "--".
     read = parser.parse_known_args if "--" in rest else parser.parse_known_intermixed_args
     args, extra = read(rest)
@@ -301,6 +316,8 @@ def _command_first(words: Sequence[str]) -> list[str]:
 
 def _version() -> str:
     """Return the installed version of quiesce, or a note that it is not installed."""
+    from importlib import metadata  # It is slow to import.
+
     try:
         return metadata.version("quiesce")
     except metadata.PackageNotFoundError:

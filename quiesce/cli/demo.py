@@ -13,7 +13,7 @@ from typing import Any
 
 from attrs import fields
 
-from quiesce.cli.command import Command, print_lines
+from quiesce.cli.command import print_lines
 from quiesce.demo import sabotage
 from quiesce.demo.options import ALL, ENVS, LOSSES, MODEL_SERVERS, NEMO_GYM, PROGRAMS, Options
 from quiesce.query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed
@@ -31,7 +31,7 @@ MODULES = {
 FALLBACKS = {"llm": ("policy", "scripted"), "tq": ("data_plane", "memory")}
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce demo` to its parser."""
     add = parser.add_argument
     add("--env", choices=ENVS, help="the environment of the rollouts")
@@ -124,7 +124,7 @@ def _check(options: Options, folder: Path | None) -> None:
             raise Failed(str(error), USAGE) from None
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run the demo. Return 0 if the audit passes, and 1 if it fails or the demo cannot finish."""
     values = {field.name: getattr(args, field.name) for field in fields(Options)}
     chosen: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
@@ -207,12 +207,3 @@ def _show(options: Options, chosen_folder: Path | None) -> int:
         return REFUSED
     console.print("[bold green]Passed: every invariant holds.[/]")
     return OK
-
-
-DEMO = Command(
-    "demo",
-    "run rollouts, kill them, restore them, and check the results",
-    _arguments,
-    _run,
-    json=False,
-)

@@ -8,7 +8,7 @@ from typing import Any
 
 from attrs import asdict
 
-from quiesce.cli.command import Command, print_result, warn_if_last_deleted
+from quiesce.cli.command import print_result, warn_if_last_deleted
 from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
 from quiesce.monitoring.history import SnapshotLog, snapshot_logs
 from quiesce.query.locations import OK, explain_os_error, fetched_root, load_catalog
@@ -31,12 +31,12 @@ CHECKED_BYTES = 4 << 30
 REFUSED = "<- restore() refuses this one"
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce list` to its parser."""
     parser.add_argument("root", help="a folder, or a URL such as s3://bucket/run7")
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce list`, and return its exit code."""
     with fetched_root(args.root, args.key, "none") as where:
         found = load_catalog(where.require_root(), args.key)
@@ -144,13 +144,3 @@ def _format_fields(facts: dict[str, Any], mark: str) -> Iterator[str]:
         yield facts["left"]["text"]
     if facts["newest_on_line"]:
         yield mark
-
-
-LIST = Command(
-    "list",
-    "list the snapshots of a root; * marks those that restore() chooses from",
-    _arguments,
-    _run,
-    signed=True,
-    aliases=("ls",),
-)

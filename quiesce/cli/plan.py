@@ -8,7 +8,7 @@ from typing import get_args
 
 from attrs import asdict, evolve
 
-from quiesce.cli.command import Command, at_least, duration_s, print_result
+from quiesce.cli.command import at_least, duration_s, print_result
 from quiesce.engine import planning
 from quiesce.engine.planning import WRITE_S, Cost, Workload
 from quiesce.fsm.ports.config import Drain, EngineConfig
@@ -24,7 +24,7 @@ MIN_BARE_MTBF_S = 300  # a smaller number without a unit was probably meant as h
 SIBLINGS_KEPT = "finished siblings are kept"
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce plan` to its parser."""
     parser.add_argument(
         "--calls", type=duration_s, required=True, metavar="TIME",
@@ -63,7 +63,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce plan`, and return its exit code."""
     if args.saver == "job":
         args.drain = "none"
@@ -206,6 +206,3 @@ def _notes(
     if args.pause and job.pause_s > max(job.turn_s, 10):
         pause = f"{job.pause_s:g}"
         yield f"note: a pause of {pause} s is longer than a turn; for milliseconds, write {pause}ms"
-
-
-PLAN = Command("plan", "estimate how often to save and what a crash costs", _arguments, _run)

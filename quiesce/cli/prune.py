@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quiesce.cli.command import Command, age_s, at_least, print_problem, print_result
+from quiesce.cli.command import age_s, at_least, print_problem, print_result
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed, load_catalog, root_of
 from quiesce.storage.folder.maintenance import Pruned, PruneRule, prune, would_prune
 from quiesce.util.parsing import format_size
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce prune` to its parser."""
     parser.add_argument("root", help="the snapshot root; stop its trainer first")
     parser.add_argument(
@@ -40,7 +40,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--dry-run", action="store_true", help="only list what would be deleted")
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce prune`, and return its exit code."""
     rule = _rule(args)
     root = root_of(args.root)
@@ -110,13 +110,3 @@ def _lines(args: argparse.Namespace, root: Path, pruned: list[Pruned]) -> Iterat
         yield f"nothing to delete below {root} (see quiesce list {root})"
     freed = format_size(sum(snapshot.size_bytes for snapshot in pruned))
     yield f"{'would free' if args.dry_run else 'freed'} {freed}"
-
-
-PRUNE = Command(
-    "prune",
-    "delete old snapshots from a root that no trainer is using",
-    _arguments,
-    _run,
-    signed=True,
-    destructive=True,
-)

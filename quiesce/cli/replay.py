@@ -23,7 +23,7 @@ from attrs import asdict, define, field
 from quiesce.checks.differences import first_difference
 from quiesce.checks.replay_check import verdict as outcomes
 from quiesce.checks.replay_check.verdict import SKIPPED, Act, Verdict, skipped
-from quiesce.cli.command import Command, duration_s, print_problem, print_result
+from quiesce.cli.command import duration_s, print_problem, print_result
 from quiesce.cli.finding import add_source, search
 from quiesce.query.locations import OK, REFUSED, USAGE, Failed
 from quiesce.util.importing import import_object, missing_extra
@@ -57,7 +57,7 @@ SUMMARY = {
 }
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce replay` to its parser."""
     add_source(parser)
     parser.add_argument(
@@ -223,15 +223,6 @@ def _redirect_loop_output() -> Iterator[None]:
         os.dup2(own, 1)
         os.close(own)
         log.disabled = disabled
-
-
-REPLAY = Command(
-    "replay",
-    "check changed agent code against saved rollouts, without a model or tools",
-    _arguments,
-    _run,
-    signed=True,
-)
 
 
 # -- recorded and replayed actions in two columns, around their first difference -------------------

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from attrs import evolve
 
-from quiesce.cli.command import MAX_LINES, Command, print_json, print_lines, write_private
+from quiesce.cli.command import MAX_LINES, print_json, print_lines, write_private
 from quiesce.cli.finding import StoredHistory, add_source, find_run
 from quiesce.query.locations import OK, USAGE, Failed, path_of
 
@@ -36,7 +36,7 @@ def _turns(text: str) -> list[range]:
     return ranges
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce rollout` to its parser."""
     add_source(parser)
     parser.add_argument("id", help="a rollout id such as p7_g2, or p7_g2@1 for its run 1")
@@ -53,7 +53,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce rollout`, and return its exit code."""
     # Imported here because they load httpx and the model server formats, which other commands do
     # not need.
@@ -112,6 +112,3 @@ def _print_atif(found: StoredHistory, readable: Conversation, *, with_tokens: bo
     if with_tokens and not captured:
         raise Failed(f"{name} has no captured tokens. Leave out --token-ids.")
     print_json(trajectory(readable, found.history.agent or "agent", found.reward, captured))
-
-
-ROLLOUT = Command("rollout", "show one rollout as a conversation", _arguments, _run, signed=True)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any, get_args
 
-from quiesce.cli.command import Command, at_least, print_json, print_lines
+from quiesce.cli.command import at_least, print_json, print_lines
 from quiesce.cli.finding import StoredHistory, add_source, search
 from quiesce.participants.gym.protocol.ends import OUTAGES
 from quiesce.participants.histories.found import Head, State, names_of
@@ -34,7 +34,7 @@ MOST_NAMED = 5
 NONE = "-"
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce rollouts` to its parser."""
     add_source(parser)
     # Otherwise argparse mistakes a range such as -1..0 for an option.
@@ -90,7 +90,7 @@ def _range(text: str) -> tuple[float, float]:
     return least, most
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce rollouts`, and return its exit code."""
     if args.json and args.jsonl:
         raise Failed("choose --json or --jsonl", USAGE)
@@ -125,15 +125,6 @@ def _run(args: argparse.Namespace) -> int:
             table.summary(source.snapshot, len(source.files), stopped=source.trainer_stopped)
         )
     return OK
-
-
-ROLLOUTS = Command(
-    "rollouts",
-    "list saved and archived rollouts with their task, turns, tokens, reward and outcome",
-    _arguments,
-    _run,
-    signed=True,
-)
 
 
 # -- the table, which is streamed, so later rows cannot change column widths ---------------------

@@ -1,4 +1,4 @@
-"""`quiesce run` and `quiesce fork`: the commands that play rollouts."""
+"""`quiesce run`: play every task of a file."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import json
 import logging
 import os
 import re
-import shlex
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,14 +16,14 @@ from typing import TYPE_CHECKING, Any, cast
 
 from attrs import evolve, fields_dict
 
-from quiesce.cli.command import Command, print_lines, print_problem, print_result
-from quiesce.cli.run_options import add_fork_arguments, add_run_arguments
+from quiesce.cli.command import print_lines, print_problem
+from quiesce.cli.run_options import add_run_arguments
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.jobs.cluster.settings import cluster_of
 from quiesce.jobs.errors import Preempted
 from quiesce.jobs.lifecycle.archiving import Archive
 from quiesce.jobs.shared_settings import SHARED
-from quiesce.query.locations import INTERRUPTED, OK, USAGE, Failed, path_of
+from quiesce.query.locations import INTERRUPTED, OK, USAGE, Failed
 from quiesce.run import task_files
 from quiesce.run.selection import TaskSelection
 from quiesce.run.task_files import TaskFile, TaskFileError
@@ -46,8 +45,10 @@ _ADDRESS = re.compile(
     r"(?i).*(:/|//|@.*:|:[0-9]{2,5}(/|$)|/v[0-9]+/?$)|localhost|[0-9.]{7}|([\w-]+\.)+[a-z]{2,}(/|$)"
 )
 
+add_arguments = add_run_arguments
 
-def _settings(args: argparse.Namespace, earlier: BatchSettings) -> BatchSettings:
+
+def settings_from(args: argparse.Namespace, earlier: BatchSettings) -> BatchSettings:
     """Return the settings `earlier`, overridden by the options given on the command line."""
     options = {**vars(args), "command": getattr(args, "command_line", None)}
     changes: dict[str, Any] = {}
@@ -95,9 +96,9 @@ def _concurrency(args: argparse.Namespace, settings: BatchSettings) -> int:
     return cast("int", args.concurrency or default)
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce run`, repeating it if the task file changes, and return its exit code."""
-    with _explained("quiesce run"):
+    with explained("quiesce run"):
         from quiesce.cli.check_tasks import check_tasks, with_findings
         from quiesce.run.run import BatchRun
         from quiesce.run.settings import BatchSettings
@@ -111,7 +112,7 @@ def _run(args: argparse.Namespace) -> int:
             return OK if check_tasks(args, tasks, selection) else SOME_FAILED
         if tasks.is_harbor:
             tasks = with_findings(args, tasks)
-        settings = _with_sandbox(_settings(args, BatchSettings()), tasks, args.out)
+        settings = _with_sandbox(settings_from(args, BatchSettings()), tasks, args.out)
         if args.foreground:
             return _foreground(args, tasks, selection, settings)
         if args.drill:
@@ -155,7 +156,7 @@ def _foreground(
     rollout = asyncio.run(play_in_foreground(f"p{index}_g0", task, settings))
     lines = [f"task         {index} (nothing was saved)", f"turns        {rollout.turns:,}"]
     if rollout.error is None:
-        lines.append(f"result       {json.dumps(_plain_result(rollout), ensure_ascii=False)}")
+        lines.append(f"result       {json.dumps(plain_result(rollout), ensure_ascii=False)}")
     else:
         lines.append(f"error        {rollout.error:.300}")
     print_lines(lines)
@@ -270,7 +271,7 @@ def _play(run: BatchRun) -> int | None:
     return None
 
 
-def _plain_result(rollout: Any) -> Any:
+def plain_result(rollout: Any) -> Any:
     return json.loads(rollout.packed_row["result"])
 
 
@@ -282,72 +283,8 @@ def _stamp(tasks: TaskFile) -> list[tuple[int, int]]:
         return []  # the task reader reports the error
 
 
-def _fork(args: argparse.Namespace) -> int:
-    """Run `quiesce fork`, and return its exit code."""
-    with _explained("quiesce fork"):
-        from quiesce.run.fork import fork
-        from quiesce.run.settings import BatchSettings
-
-        folder, replies = path_of(args.run), args.say or []
-        if not folder.is_dir():
-            raise Failed(f"There is no folder {args.run}. Give the --out of a run.", USAGE)
-        if args.forks and args.forks < len(replies):
-            raise Failed(f"Each --say is one fork, so -n must be at least {len(replies)}.", USAGE)
-        earlier = BatchSettings.read(folder)
-        if earlier is not None and earlier.command is not None:
-            _check_command_forks(earlier, dict(args.env or ()))
-        if earlier is None and not (args.agent and args.models):
-            raise Failed(
-                f"{args.run} was not written by `quiesce run`, so it has no saved settings. "
-                "Add --agent and --model.",
-                USAGE,
-            )
-        actions = [*replies, *[None] * ((args.forks or len(replies) or 1) - len(replies))]
-        settings = _settings(args, earlier or BatchSettings())
-        forks = asyncio.run(
-            fork(
-                folder,
-                args.id,
-                settings,
-                turn=args.turn,
-                actions=actions,
-                archive_url=args.archive_url,
-            )
-        )
-    facts = [
-        {
-            "id": child.id,
-            "turns": child.turns,
-            "reward": child.row.get("reward"),
-            "result": _plain_result(child),
-            "doubtful": child.doubtful,
-        }
-        for child in forks
-    ]
-    lines = [
-        f"{child.id}  {child.turns} turns  {json.dumps(_plain_result(child)):.100}"
-        + ("  (doubtful)" if child.doubtful else "")
-        for child in forks
-    ]
-    reading = shlex.join(["quiesce", "rollout", args.run, forks[0].id])
-    print_result(args, facts, [*lines, f"Read one with: {reading}"])
-    return OK
-
-
-def _check_command_forks(earlier: BatchSettings, env: dict[str, str]) -> None:
-    """Raise `Failed` unless the programs of a run can be started again from its save points."""
-    if not earlier.forkable:
-        raise Failed(
-            "The rollouts of this --command run cannot be forked, because it was started without "
-            "`--forkable sandbox`.",
-            USAGE,
-        )
-    if missing := ", ".join(sorted(earlier.env.keys() - env.keys())):
-        raise Failed(f"A run does not store the values of --env. Pass {missing} again.", USAGE)
-
-
 @contextlib.contextmanager
-def _explained(command: str) -> Iterator[None]:
+def explained(command: str) -> Iterator[None]:
     """Print warnings and the run's own log messages, and convert errors to `Failed`."""
     notes, handler = logger("quiesce.run"), logging.StreamHandler()
     notes.setLevel(logging.INFO)
@@ -381,13 +318,3 @@ def _explained(command: str) -> Iterator[None]:
 def _first_in(error: BaseException) -> BaseException:
     """Return the first exception inside nested exception groups, or the error itself."""
     return _first_in(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
-
-
-RUN = Command(
-    "run",
-    "play every task of a file; the same command continues after a crash",
-    add_run_arguments,
-    _run,
-    json=False,
-)
-FORK = Command("fork", "play new rollouts from a turn of an earlier one", add_fork_arguments, _fork)

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from quiesce.cli.command import Command, add_snapshot, print_result, warn_if_last_deleted
+from quiesce.cli.command import add_snapshot, print_result, warn_if_last_deleted
 from quiesce.cli.list_snapshots import entry
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.monitoring.history import snapshot_logs
@@ -27,7 +27,7 @@ from quiesce.storage.folder.reader import verify_any_name
 Verify = Callable[[Path, bytes | None], object]
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce show` to its parser."""
     parser.add_argument(
         "path",
@@ -45,7 +45,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--all", action="store_true", help="list every rollout that starts over")
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce show`, and return its exit code."""
     if args.path is None and not args.why_not:
         raise Failed(
@@ -133,12 +133,3 @@ def _why(found: Catalog, snapshot: CatalogEntry, refused: str | None) -> str:
     if refused:
         return f"the newest of the current line, but refused: {refused}"
     return "the newest of the current line: restore() takes it"
-
-
-SHOW = Command(
-    "show",
-    "describe a snapshot: its contents, its writer, and which rollouts resume or start over",
-    _arguments,
-    _run,
-    signed=True,
-)

@@ -8,7 +8,6 @@ from functools import partial
 from attrs import asdict
 
 from quiesce.cli.command import (
-    Command,
     add_snapshot,
     key_argument,
     print_lines,
@@ -20,7 +19,7 @@ from quiesce.storage.folder.key import KEY_FILE, MAKE_ONE
 from quiesce.storage.folder.maintenance import Signed, sign
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce sign` to its parser."""
     parser.add_argument("root", help="a folder or a URL; stop its trainer first")
     add_snapshot(parser)
@@ -33,7 +32,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce sign`, and return its exit code."""
     if args.key is None:
         raise Failed(f"no key: set {KEY_FILE} or pass --key-file FILE; {MAKE_ONE}", USAGE)
@@ -55,13 +54,3 @@ def _run(args: argparse.Namespace) -> int:
     lines = [] if results else [f"{root.name} has no snapshots to sign"]
     print_result(args, [asdict(result) for result in results], lines)
     return REFUSED if any(result.problem for result in results) else OK
-
-
-SIGN = Command(
-    "sign",
-    "verify existing snapshots, and sign them with a key",
-    _arguments,
-    _run,
-    signed=True,
-    destructive=True,
-)

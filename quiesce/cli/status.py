@@ -8,25 +8,30 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from quiesce.cli.command import Command, print_result
-from quiesce.monitoring import watch
-from quiesce.monitoring.status import read_status, status_lines, with_liveness
-from quiesce.participants.controller.costs import MEANINGS, RESTORE
+from quiesce.cli.command import print_result
+from quiesce.monitoring.status import (
+    STATUS,
+    describe_writer,
+    read_status,
+    status_lines,
+    with_liveness,
+)
+from quiesce.participants.controller.reported import MEANINGS, RESTORE
 from quiesce.query.locations import OK, Failed, locate, path_of
 
 LITTLE_BYTES = 2**20
 LABELS = {"held_s": "seconds held", "ends": "rollout runs ended"}
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce status` to its parser."""
     parser.add_argument("root", help="the trainer's snapshot folder")
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce status`, and return its exit code."""
     root = _root(path_of(args.root))
-    path = root / watch.STATUS
+    path = root / STATUS
     try:
         data = read_status(path)
         status = with_liveness(data)
@@ -34,11 +39,11 @@ def _run(args: argparse.Namespace) -> int:
             *_disk_full_warning(root),
             *status_lines(status),
             *_costs(status),
-            watch.describe_writer(data),
+            describe_writer(data),
         ]
     except FileNotFoundError:
         raise Failed(
-            f"no {watch.STATUS} in {root}: no quiesce.Engine has saved or restored there yet"
+            f"no {STATUS} in {root}: no quiesce.Engine has saved or restored there yet"
         ) from None
     except (ValueError, OverflowError, RecursionError) as error:
         # It is written without fsync, so a power cut may leave anything in it.
@@ -59,7 +64,7 @@ def _disk_full_warning(root: Path) -> Iterator[str]:
 
 def _root(path: Path) -> Path:
     """Resolve the root. Any folder with a status file counts, as it may have no snapshot yet."""
-    return path if (path / watch.STATUS).exists() else locate(path).root
+    return path if (path / STATUS).exists() else locate(path).root
 
 
 def _costs(status: Mapping[str, Any]) -> Iterator[str]:
@@ -81,6 +86,3 @@ def _costs(status: Mapping[str, Any]) -> Iterator[str]:
 def _number(count: float) -> str:
     """Format an integer as it is, and a float with two decimals."""
     return str(count) if isinstance(count, int) else f"{count:.2f}"
-
-
-STATUS = Command("status", "show what the trainer is saving or waiting for", _arguments, _run)

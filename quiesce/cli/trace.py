@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from quiesce.cli.command import Command, add_snapshot, print_result
+from quiesce.cli.command import add_snapshot, print_result
 from quiesce.monitoring import timeline
 from quiesce.monitoring.history import HISTORY, save_entries, save_entry
 from quiesce.monitoring.page import page
@@ -19,14 +19,14 @@ from quiesce.util.strict import BadInput
 MOST_COMPARED = 1000  # a week of saves, ten minutes apart
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce trace` to its parser."""
     parser.add_argument("path", help="a snapshot, or a root to trace its last save")
     add_snapshot(parser)
     parser.add_argument("--html", metavar="FILE", help="write the timeline as an HTML page")
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce trace`, and return its exit code."""
     where = locate(args.path, args.snapshot)
     attempt = save_entry(where.root, where.snapshot)
@@ -66,8 +66,3 @@ def _spans(attempt: dict[str, Any], history: Path) -> list[timeline.TimelineSpan
         return timeline.spans_from_json(attempt["trace"])
     except (BadInput, TypeError) as error:
         raise Failed(f"{history}: the trace cannot be read: {error}") from error
-
-
-TRACE = Command(
-    "trace", "show the timeline of a save: its steps and its calls to servers", _arguments, _run
-)

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.cli.command import (
-    Command,
     add_snapshot,
     print_json,
     print_lines,
@@ -24,7 +23,7 @@ from quiesce.storage.format import names
 from quiesce.util.logs import counted
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce verify` to its parser."""
     parser.add_argument(
         "path", help="a snapshot, or a root (folder or URL) to check all of its snapshots"
@@ -32,7 +31,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     add_snapshot(parser)
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     """Run `quiesce verify`, and return its exit code."""
     with fetched_root(args.path, args.key, "all", args.snapshot) as where:
         return _verify(args, where)
@@ -92,12 +91,3 @@ def _lines(verdict: dict[str, Any]) -> Iterator[str]:
         yield f"  {describe_strays(verdict['strays'])}"
     for name, count in verdict["references"].items():
         yield f"  {name} references: {count} checked, none missing"
-
-
-VERIFY = Command(
-    "verify",
-    "check that snapshots are intact: their checksums and the references between their parts",
-    _arguments,
-    _run,
-    signed=True,
-)

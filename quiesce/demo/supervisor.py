@@ -30,7 +30,7 @@ from quiesce.demo.processes import ProcessGroup, free_ports, signals_deferred
 from quiesce.demo.report import Display, Story
 from quiesce.demo.spec import Spec, env_of
 from quiesce.monitoring.history import HISTORY
-from quiesce.monitoring.watch import STATUS
+from quiesce.monitoring.status import STATUS
 from quiesce.storage.folder.maintenance import AbandonReason, read_catalog
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.util.logs import counted

@@ -17,10 +17,11 @@ from quiesce.fsm.ports.outcome import Aborted, NotPaused, Paused, Restored, Save
 from quiesce.fsm.ports.participant import Outcome, Participant
 from quiesce.fsm.running.trace import Trace
 from quiesce.monitoring.forecast import Forecast
+from quiesce.monitoring.status import STATUS_BYTES
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.costs import RESTORE, CostRecord, Costs
+from quiesce.participants.controller.costs import CostRecord, Costs
 from quiesce.participants.controller.participant import Controller
-from quiesce.participants.controller.recoveries import Waiting
+from quiesce.participants.controller.reported import RESTORE, Waiting
 from quiesce.storage.disk import durable
 from quiesce.util import strict
 from quiesce.util.logs import logger
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
 log = logger("quiesce")
 
 NOTE, LOCAL_NOTE = "progress", "local_progress"  # keys in status.json
-STATUS_BYTES = 64 << 20
 MIN_INTERVAL_S, MAX_INTERVAL_S = 2.0, 60.0
 SHARE = 0.01  # the share of time that scanning a large data plane for progress may take
 

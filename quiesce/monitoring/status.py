@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import json
+import os
+import socket
+import time
 from collections.abc import Iterator, Mapping
+from datetime import timedelta
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 from attrs import frozen
 
-from quiesce.fsm.running.execution import Activity
-from quiesce.monitoring import watch
-from quiesce.monitoring.costs import STATUS_BYTES
+from quiesce.fsm.ports.activity import Activity
 from quiesce.monitoring.forecast import Forecast
-from quiesce.monitoring.watch import liveness
-from quiesce.participants.controller.recoveries import Waiting
+from quiesce.participants.controller.reported import Waiting
 from quiesce.storage.disk import durable
 
+Liveness = Literal["running", "stopped", "closed", "exited", "unknown"]
+PROC = Path("/proc")
+STATUS = "status.json"
+STATUS_BYTES = 64 << 20
+STALE_S = 10.0
 STOPPED = ("exited", "closed")
 
 
@@ -52,7 +58,7 @@ def read_status(path: Path) -> dict[str, Any]:
 def trainer_has_stopped(root: Path) -> bool:
     """Return whether the trainer is known to have exited or closed the root."""
     try:
-        return liveness(read_status(root / watch.STATUS)) in STOPPED
+        return liveness(read_status(root / STATUS)) in STOPPED
     except (OSError, ValueError, OverflowError, RecursionError):
         return False
 
@@ -67,7 +73,7 @@ def with_liveness(status: Mapping[str, Any]) -> dict[str, Any]:
     checked = {**status, "trainer": trainer, "now": now, "interrupted": interrupted}
     if trainer in STOPPED:
         checked["waiting"] = checked["interval_s"] = None
-    return checked | {"stale": watch.is_stale(checked)}
+    return checked | {"stale": is_stale(checked)}
 
 
 def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
@@ -101,3 +107,102 @@ def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"last: {last['outcome']}{why}" + (f" ({facts})" if facts else "")
     if forecast := status.get("forecast"):
         yield from msgspec.convert(forecast, Forecast).lines("live rollouts after a crash")
+
+
+# -- whether the trainer that wrote a status file is running ---------------------------------------
+# The check reads /proc and never tries the root's lock, because a trainer that started at that
+# moment would be refused. Pids are reused, and every container has its own, so a status also
+# records the pid namespace and the start time of the process.
+
+
+def this_process() -> dict[str, object]:
+    """Return the status keys that identify this process as the writer."""
+    who = {"pid": os.getpid(), "host": socket.gethostname()}
+    try:
+        return who | {"pid_namespace": _namespace(), "started_ticks": _stat(os.getpid())[1]}
+    except OSError:
+        return who
+
+
+def liveness(status: Mapping[str, Any]) -> Liveness:
+    """Return whether the process that wrote a status is running, stopped, exited or closed.
+
+    The result is "unknown" if its pid cannot be checked from here, as on another host.
+    """
+    if status.get("closed"):
+        return "closed"
+    if status["host"] != socket.gethostname():
+        return "unknown"
+    try:
+        if (namespace := status.get("pid_namespace")) is not None and namespace != _namespace():
+            return "unknown"
+        if not (PROC / str(status["pid"])).exists():
+            os.kill(status["pid"], 0)  # /proc may hide the processes of other users
+        state, started_ticks = _stat(status["pid"])
+    except ProcessLookupError:
+        return "exited"
+    except OSError:
+        return "unknown"
+    if "started_ticks" not in status:
+        return "unknown"
+    if started_ticks != status["started_ticks"] or state in ("Z", "X"):
+        return "exited"
+    return "stopped" if state == "T" else "running"
+
+
+def _namespace() -> str:
+    """Return the boot id and PID namespace, within which process ids are comparable."""
+    boot = (PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    return f"{boot} {(PROC / 'self/ns/pid').readlink()}"
+
+
+def _stat(pid: int) -> tuple[str, int]:
+    """Return the state and start time of a process: fields 3 and 22 of proc_pid_stat(5).
+
+    They are counted from the last ")", because the name before them may contain any byte.
+    """
+    fields = (PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    return fields[0].decode(), int(fields[19])
+
+
+def is_stale(status: Mapping[str, Any]) -> bool:
+    """Return whether the status shows an operation in progress but has stopped being updated.
+
+    An idle engine writes no updates, so its status is never stale.
+    """
+    return status["now"] is not None and time.time() - status["written_at"] > STALE_S
+
+
+def describe_writer(status: Mapping[str, Any]) -> str:
+    """Describe which process wrote a status, when, and whether it is still running."""
+    ago_s = max(0.0, time.time() - status["written_at"])
+    ago = f"{ago_s:.0f} s" if ago_s < 600 else str(timedelta(seconds=round(ago_s)))
+    return (
+        f"written {ago} ago by process {status['pid']} on {status['host']}, {_writer_state(status)}"
+    )
+
+
+def _writer_state(status: Mapping[str, Any]) -> str:
+    """Return a clause that says whether the process that wrote the status is still running."""
+    match liveness(status):
+        case "closed":
+            return "which has closed the root"
+        case "exited":
+            holds = "" if status["now"] is None else ": its holds end with their leases"
+            return f"which has exited{holds}"
+        case "stopped":
+            return f"which is suspended (`kill -CONT {status['pid']}` resumes it)"
+        case "running" if is_stale(status):
+            return (
+                "which is running but no longer reports: something blocks its event loop "
+                f"(`py-spy dump --pid {status['pid']}`), or it cannot write to this disk"
+            )
+        case "running":
+            return "which is running"
+        case _ if is_stale(status):
+            return (
+                "which no longer reports: it has died or hangs, or the clocks differ; "
+                "check the job on its host or in its container"
+            )
+        case _:
+            return "which cannot be checked from here"

@@ -10,21 +10,20 @@ import asyncio
 import json
 import logging
 import os
-import socket
 import threading
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from datetime import timedelta
 from functools import partial
 from io import FileIO
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from attrs import asdict
 
 from quiesce.fsm.ports import participant
+from quiesce.fsm.ports.activity import Activity
 from quiesce.fsm.ports.outcome import (
     Aborted,
     Cause,
@@ -37,10 +36,10 @@ from quiesce.fsm.ports.outcome import (
 )
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import SnapshotEngine
-from quiesce.fsm.running.execution import Activity
 from quiesce.fsm.tables.table import OPTIONAL
 from quiesce.monitoring.costs import CostTracker, LocalProgress, read_progress
 from quiesce.monitoring.history import HISTORY, deleted_latest_snapshot, rotate
+from quiesce.monitoring.status import STATUS, this_process
 from quiesce.monitoring.timeline import spans_to_json
 from quiesce.participants.controller.costs import CostRecord
 from quiesce.storage.disk.durable import close_on_error, set_fd_mode
@@ -49,8 +48,6 @@ from quiesce.util.logs import logger
 
 log = logger("quiesce")
 
-Liveness = Literal["running", "stopped", "closed", "exited", "unknown"]
-PROC = Path("/proc")
 
 Outcome = participant.Outcome
 
@@ -58,7 +55,6 @@ HANGS_S = 1.0
 REFRESH_EVERY_S = 1.0
 LOG_EVERY_S = 10.0
 BLOCKED_S = 5.0  # a timer this late means that the event loop was blocked
-STATUS = "status.json"
 # Steps that only the trainer can end, with the text that the log adds for each.
 WAITS_FOR_TRAINER = {
     "stay": ", everyone is paused until Engine.let_go()",
@@ -71,65 +67,6 @@ BLOCKED = (
     "Move blocking code to a thread (attempt.in_thread, asyncio.to_thread); "
     "PYTHONASYNCIODEBUG=1 names it"
 )
-
-
-# -- whether the trainer that wrote a status file is running ---------------------------------------
-# The check reads /proc and never tries the root's lock, because a trainer that started at that
-# moment would be refused. Pids are reused, and every container has its own, so a status also
-# records the pid namespace and the start time of the process.
-
-
-def this_process() -> dict[str, object]:
-    """Return the status keys that identify this process as the writer."""
-    who = {"pid": os.getpid(), "host": socket.gethostname()}
-    try:
-        return who | {"pid_namespace": _namespace(), "started_ticks": _stat(os.getpid())[1]}
-    except OSError:
-        return who
-
-
-def liveness(status: Mapping[str, Any]) -> Liveness:
-    """Return whether the process that wrote a status is running, stopped, exited or closed.
-
-    The result is "unknown" if its pid cannot be checked from here, as on another host.
-    """
-    if status.get("closed"):
-        return "closed"
-    if status["host"] != socket.gethostname():
-        return "unknown"
-    try:
-        if (namespace := status.get("pid_namespace")) is not None and namespace != _namespace():
-            return "unknown"
-        if not (PROC / str(status["pid"])).exists():
-            os.kill(status["pid"], 0)  # /proc may hide the processes of other users
-        state, started_ticks = _stat(status["pid"])
-    except ProcessLookupError:
-        return "exited"
-    except OSError:
-        return "unknown"
-    if "started_ticks" not in status:
-        return "unknown"
-    if started_ticks != status["started_ticks"] or state in ("Z", "X"):
-        return "exited"
-    return "stopped" if state == "T" else "running"
-
-
-def _namespace() -> str:
-    """Return the boot id and PID namespace, within which process ids are comparable."""
-    boot = (PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    return f"{boot} {(PROC / 'self/ns/pid').readlink()}"
-
-
-def _stat(pid: int) -> tuple[str, int]:
-    """Return the state and start time of a process: fields 3 and 22 of proc_pid_stat(5).
-
-    They are counted from the last ")", because the name before them may contain any byte.
-    """
-    fields = (PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    return fields[0].decode(), int(fields[19])
-
-
-# -- reporting -------------------------------------------------------------------------------------
 
 
 class StatusReporter(participant.Observer):
@@ -404,49 +341,6 @@ def _write_all_or_raise(file: FileIO, data: bytes) -> None:
         raise OSError(f"only {written} of {len(data)} bytes were written; is the disk full?")
 
 
-def is_stale(status: Mapping[str, Any]) -> bool:
-    """Return whether the status shows an operation in progress but has stopped being updated.
-
-    An idle engine writes no updates, so its status is never stale.
-    """
-    return status["now"] is not None and time.time() - status["written_at"] > LOG_EVERY_S
-
-
-def describe_writer(status: Mapping[str, Any]) -> str:
-    """Describe which process wrote a status, when, and whether it is still running."""
-    ago_s = max(0.0, time.time() - status["written_at"])
-    ago = f"{ago_s:.0f} s" if ago_s < 600 else str(timedelta(seconds=round(ago_s)))
-    return (
-        f"written {ago} ago by process {status['pid']} on {status['host']}, {_writer_state(status)}"
-    )
-
-
-def _writer_state(status: Mapping[str, Any]) -> str:
-    """Return a clause that says whether the process that wrote the status is still running."""
-    match liveness(status):
-        case "closed":
-            return "which has closed the root"
-        case "exited":
-            holds = "" if status["now"] is None else ": its holds end with their leases"
-            return f"which has exited{holds}"
-        case "stopped":
-            return f"which is suspended (`kill -CONT {status['pid']}` resumes it)"
-        case "running" if is_stale(status):
-            return (
-                "which is running but no longer reports: something blocks its event loop "
-                f"(`py-spy dump --pid {status['pid']}`), or it cannot write to this disk"
-            )
-        case "running":
-            return "which is running"
-        case _ if is_stale(status):
-            return (
-                "which no longer reports: it has died or hangs, or the clocks differ; "
-                "check the job on its host or in its container"
-            )
-        case _:
-            return "which cannot be checked from here"
-
-
 def describe_activity(activity: Activity) -> str:
     """Describe a slow save or restore: its step, what it waits for, and what a timeout will do."""
     waiting = ", ".join(
@@ -516,13 +410,3 @@ def _cause_to_json(cause: Cause) -> dict[str, Any]:
         "code": cause.code,
         "detail": cause.detail,
     }
-
-
-# Former names, which released programs may import.
-Watch = StatusReporter
-LOOK_EVERY_S = REFRESH_EVERY_S
-SAY_EVERY_S = LOG_EVERY_S
-writer = describe_writer
-sentence = describe_activity
-described = outcome_to_json
-WAITS_FOR_YOU = WAITS_FOR_TRAINER

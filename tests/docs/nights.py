@@ -15,7 +15,7 @@ from pathlib import Path
 from unittest import mock
 
 from quiesce import Anchor, Config, Engine, Fault, FolderStore, MemoryParticipant
-from quiesce.monitoring.watch import STATUS
+from quiesce.monitoring.status import STATUS
 from tests.docs.snippets import play
 from tests.folders import folders
 from tests.fresh import REPOSITORY

@@ -9,7 +9,7 @@ import pytest
 
 from quiesce import Preempted
 from quiesce.cli import COMMANDS, command
-from quiesce.cli.command import parsers
+from quiesce.cli.command import parser_of
 from quiesce.cli.run import REPEATS_EFFECTS, SOME_FAILED
 from quiesce.jobs.shared_settings import SHARED
 from quiesce.query.locations import INTERRUPTED, OK, REFUSED, USAGE
@@ -28,9 +28,10 @@ def options(text: str) -> set[str]:
 @pytest.mark.parametrize("name", [each.name for each in COMMANDS if each.name != "demo"])
 def test_a_command_has_a_section_with_exactly_its_options(name: str) -> None:
     """The demo is excluded because it has its own page."""
+    [named] = [each for each in COMMANDS if each.name == name]
     shared = options(" ".join(SHARED)) if name == "run" else set()
     documented = options(SECTIONS[name]) | shared
-    assert documented == set(parsers(COMMANDS)[1][name].options()) - options(COMMON)
+    assert documented == set(parser_of(named).options()) - options(COMMON)
 
 
 def test_the_exit_codes_are_listed() -> None:

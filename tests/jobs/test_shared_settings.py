@@ -12,7 +12,7 @@ from attrs import asdict
 
 from quiesce import Job
 from quiesce.cli import COMMANDS, main
-from quiesce.cli.command import parsers
+from quiesce.cli.command import parser_of
 from quiesce.jobs.lifecycle.runtime import BACKEND
 from quiesce.jobs.shared_settings import REQUIRED, SHARED
 from quiesce.object_store import BucketStore
@@ -168,7 +168,9 @@ def test_a_setting_has_the_same_effect_under_both(seen, flag):
 
 def test_the_table_has_the_defaults_of_both():
     arguments = inspect.signature(Job).parameters
-    actions = parsers(COMMANDS)[1]["run"]._option_string_actions
+    actions = parser_of(
+        next(each for each in COMMANDS if each.name == "run")
+    )._option_string_actions
     stored = asdict(BatchSettings())
     for flag, setting in SHARED.items():
         default = arguments[setting.argument].default

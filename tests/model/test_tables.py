@@ -7,7 +7,7 @@ import itertools
 import pytest
 from attrs import evolve
 
-from quiesce.cli import state_machines
+from quiesce.cli import diagram
 from quiesce.fsm.checking.model.world import SAVE_PROGRAMS, _check_programs
 from quiesce.fsm.running.machine import IllegalEvent, Machine
 from quiesce.fsm.running.save_steps import SaveSteps
@@ -180,7 +180,7 @@ def test_a_step_that_the_model_lacks_is_refused_and_named() -> None:
         _check_programs(SAVE_PROGRAMS, [WORKING])
 
 
-@pytest.mark.parametrize("fsm_table", state_machines.TABLES.values(), ids=lambda t: t.name)
+@pytest.mark.parametrize("fsm_table", diagram.TABLES.values(), ids=lambda t: t.name)
 def test_the_machine_follows_the_table_for_every_state_and_event(fsm_table: StateTable) -> None:
     """Each pair either follows the table's row, or raises IllegalEvent and changes nothing."""
     for state, event in itertools.product(fsm_table.states, fsm_table.events):

@@ -6,7 +6,6 @@ import argparse
 from functools import partial
 
 from quiesce.cli.command import (
-    Command,
     at_least,
     finite_number,
     print_problem,
@@ -18,7 +17,7 @@ from quiesce.query.locations import OK, path_of
 CONVERSATIONS = 1000
 
 
-def _arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("run", help="the folder of `quiesce run` or of a Job, which may still be running")
     add("other", nargs="?", help="a second folder, to compare with the first task by task")
@@ -45,7 +44,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _run(args: argparse.Namespace) -> int:
+def execute(args: argparse.Namespace) -> int:
     # Imported here because they load every participant, which other commands do not need.
     from quiesce.cli.report.figures import ReportFigures
     from quiesce.cli.report.folders import read_folder
@@ -61,6 +60,3 @@ def _run(args: argparse.Namespace) -> int:
     write_private(file, page(report, args.conversations))
     print_result(args, report.facts(), [*report.lines(), f"wrote {file}"])
     return OK
-
-
-REPORT = Command("report", "write a page about a run or a job, or compare two", _arguments, _run)

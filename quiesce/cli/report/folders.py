@@ -17,8 +17,7 @@ from quiesce.cli.masking import Masker
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.reporting.step_log import LoggedRollout, LoggedStep, read_steps
 from quiesce.models.apis.content import value_of
-from quiesce.monitoring import watch
-from quiesce.monitoring.status import read_status
+from quiesce.monitoring.status import STATUS, liveness, read_status
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR
 from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.conversation import tokens
@@ -167,7 +166,7 @@ def _read(root: Path, fields: Sequence[str], warn: Warn) -> Folder:
     )
     if (pass_reward := finite(summary.get("pass_reward"))) is not None:
         folder.pass_reward = pass_reward
-    if status and (notice := _LIVENESS.get(watch.liveness(status))):
+    if status and (notice := _LIVENESS.get(liveness(status))):
         folder.notices.append(notice)
     if skipped := finite(summary.get("skipped")):
         folder.notices.append(
@@ -202,7 +201,7 @@ def _json_in(path: Path) -> Mapping[str, Any]:
 
 def _status_of(root: Path) -> Mapping[str, Any]:
     with contextlib.suppress(FileNotFoundError, ValueError):
-        return read_status(root / watch.STATUS)
+        return read_status(root / STATUS)
     return {}
 
 

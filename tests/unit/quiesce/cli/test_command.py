@@ -220,3 +220,17 @@ def test_check_reports_the_result_of_each_exploration(
         bool(problem),
         bool(silent),
     )
+
+
+@pytest.mark.parametrize("name", ["--help", "status", "list", "show", "prune", "trace", "plan"])
+def test_a_command_imports_neither_the_engine_nor_another_command(name: str) -> None:
+    program = f"""
+import contextlib, sys
+from quiesce.cli import main
+with contextlib.suppress(SystemExit):
+    main([{name!r}, "--help"])
+print(*sys.modules, file=sys.stderr)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    heavy = {"quiesce.fsm.running.engine", "quiesce.cli.run", "httpx", "transitions"}
+    assert not heavy & set(done.stderr.decode().split())

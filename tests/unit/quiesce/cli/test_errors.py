@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import subprocess
@@ -15,7 +14,7 @@ import pytest
 
 from quiesce import cli
 from quiesce.cli import demo, main
-from quiesce.cli.command import age_s
+from quiesce.cli.command import age_s, parser_of
 from quiesce.fsm.checking.explore import Check
 from quiesce.query.locations import explain_os_error
 from quiesce.util.logs import counted
@@ -363,7 +362,5 @@ def test_ages_are_parsed_and_sizes_are_formatted() -> None:
 
 def test_every_command_except_demo_and_run_accepts_json() -> None:
     for command in cli.COMMANDS:
-        parser = argparse.ArgumentParser()
-        command.arguments(parser)
-        takes = command.json or "--json" in parser.format_help()
+        takes = "json" in parser_of(command).options()
         assert takes == (command.name not in ("demo", "run")), command.name
