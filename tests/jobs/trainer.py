@@ -35,7 +35,13 @@ def train(groups):
 
 
 def save():
-    CHECKPOINT.write_text(json.dumps(weights))
+    """Write the checkpoint so that a power cut leaves it whole, or leaves the earlier one."""
+    with open("weights.tmp", "w") as file:
+        print(json.dumps(weights), file=file, flush=True)
+        os.fsync(file.fileno())
+    os.replace(file.name, CHECKPOINT)
+    os.fsync(folder := os.open(".", os.O_RDONLY))
+    os.close(folder)
     if f"save {len(weights)}" == DIES_AT:
         os.kill(os.getpid(), 9)
 

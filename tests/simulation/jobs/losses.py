@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import math
 
-from quiesce.servers.runs import retries
-from tests.simulation.jobs import faults
+from tests.simulation.jobs import allowances, faults
 from tests.simulation.jobs.cases import FORKED, MODEL_FLAWS
 from tests.simulation.jobs.execution import Execution
 from tests.simulation.jobs.outages import PROBE_LAG_S, Outage
@@ -129,7 +128,7 @@ def failed_in_outage(reply: Completion, job: Execution) -> bool:
     servers = {reply.model, "policy" if job.machine.case.setup.judge == "on_policy_server" else ""}
     since_s = reply.failed_s - NOTICE_S
     if reply.flaw.endswith("timeout"):  # An outage at any time of the call may have lost it (W82).
-        since_s = reply.began_s - retries.BRIEF_WAIT_S
+        since_s = reply.began_s - allowances.BRIEF_WAIT_S
     return any(
         it.began_s - NOTICE_S <= reply.failed_s and since_s <= it.ended_s + PROBE_LAG_S
         for it in job.machine.outages

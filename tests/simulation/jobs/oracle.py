@@ -9,10 +9,7 @@ from itertools import zip_longest
 
 from attrs import evolve
 
-from quiesce.replay.work_time import LONG_HOLD_S
-from quiesce.servers.agent import withholding
-from quiesce.servers.runs import retries
-from tests.simulation.jobs import faults, sessions
+from tests.simulation.jobs import allowances, faults, sessions
 from tests.simulation.jobs.cases import FORKED
 from tests.simulation.jobs.execution import RESTART_S, Execution
 from tests.simulation.jobs.losses import (
@@ -58,7 +55,10 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
     # then not known, and neither is that of its logged answer after a kill (H21, F14.11).
     may_miss_limit |= case.setup.has_slow_stateless_calls and (
         any(event.kind in faults.KILLS for event in case.events)
-        or any(end_s - start_s + PUSH_S >= LONG_HOLD_S for start_s, end_s in job.record.updates_s)
+        or any(
+            end_s - start_s + PUSH_S >= allowances.LONG_HOLD_S
+            for start_s, end_s in job.record.updates_s
+        )
     )
     for count, sample in enumerate(received, 1):
         right = expected
@@ -243,15 +243,15 @@ def _speed(job: Execution, plain: Execution, lost: list[Completion]) -> Failures
         elif reply.flaw:
             allowed_s += 2 * PROBE_S
     if setup.first_judge == "overload":  # Each worker first has to learn of the fallback (W88).
-        allowed_s += setup.workers * (retries.FIRST_SCOUT_S + 3 * retries.MAX_PAUSE_S)
+        allowed_s += setup.workers * (allowances.FIRST_SCOUT_S + 3 * allowances.RETRY_PAUSE_S)
         flaws = sum(bool(reply.flaw) for reply in job.machine.provider.samples())
-        allowed_s += (len(job.faults) + flaws) * retries.NEXT_SCOUT_S
+        allowed_s += (len(job.faults) + flaws) * allowances.NEXT_SCOUT_S
     for reply in lost:
         if may_start_over(reply, job):
             allowed_s += MODEL_S + setup.longest_tool_s + RESTART_S
         allowed_s += setup.flaw_s if reply.flaw else 0
     # An agent whose session has met an outage ends, waits, and then repeats its commands (W88).
-    going_back_s = withholding.FIRST_PAUSE_S + setup.turns * (MODEL_S + 2 * command_s)
+    going_back_s = allowances.GOING_BACK_S + setup.turns * (MODEL_S + 2 * command_s)
     allowed_s += going_back_s if setup.proxies_sessions and _may_repeat_commands(job) else 0
     for fault in job.faults:
         # Retries back off, so they may notice the end of a fault only after as long again.

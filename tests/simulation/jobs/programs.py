@@ -13,7 +13,6 @@ from attrs import define, field, frozen
 
 import quiesce
 from quiesce import cli
-from quiesce.cli.run import SOME_FAILED
 from tests.simulation.jobs.cases import FORKED, FORKED_TASK, GROUP_SIZE
 from tests.simulation.jobs.machine import USER_CODE, Machine
 from tests.simulation.jobs.user_code import MODEL_URL, TOOL_URL
@@ -218,7 +217,7 @@ def quiesce_run(machine: Machine, record: Record, timeout_s: float) -> None:
     output = io.StringIO()
     with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
         status = cli.main(["run", str(tasks), "--out", str(out), *" ".join(options).split()])
-    if status not in (0, SOME_FAILED):
+    if status not in (0, 3):  # With 3, some tasks have failed.
         raise SystemExit(status, output.getvalue().splitlines()[-1])
     for line in map(json.loads, (out / "results.jsonl").read_text().splitlines()):
         task = json.loads(line["task"])

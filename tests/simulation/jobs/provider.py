@@ -17,7 +17,6 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from quiesce.models.apis.sse import event_of
 from tests.simulation.jobs.cases import FORKED, JUDGE_FLAWS, JobSetup
 from tests.simulation.jobs.outages import SERVERS, caller_of, error_of
 from tests.simulation.jobs.user_code import MODEL_LIMIT_S, OVERRUN_S, THOUSANDS, flaw_of
@@ -188,5 +187,6 @@ def _reply(reply_id: str, completion: Completion, body: dict) -> Response:
         logprobs = [{"token": token, "logprob": completion.logprob} for token in text]
         choice["logprobs"] = {"content": logprobs}
     if body.get("stream"):
-        return Response(event_of(reply) + event_of("[DONE]"), media_type="text/event-stream")
+        events = f"data: {json.dumps(reply)}\n\ndata: [DONE]\n\n"
+        return Response(events, media_type="text/event-stream")
     return JSONResponse(reply)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from quiesce.servers.runs.retries import FIRST_SCOUT_S
 from tests.simulation.jobs import faults
+from tests.simulation.jobs.allowances import FIRST_SCOUT_S
 from tests.simulation.jobs.execution import Execution, Fault
 from tests.simulation.jobs.losses import may_start_over
 from tests.simulation.jobs.provider import Completion
