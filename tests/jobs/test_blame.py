@@ -466,10 +466,11 @@ async def test_a_refused_first_call_stands_after_a_stop_for_another_cause(
     else:
         refuse(judge, 402, "Pay first.", lambda *_: True)
     tasks = tasks_for(model, 9, judge=judge.url)
+    more = {"concurrency": 1, "on_error": "retry"}
     with pytest.raises(SetupError):
-        await play(tmp_path, model, "scores_refusals", tasks, concurrency=1)
+        await play(tmp_path, model, "scores_refusals", tasks, **more)
     model.refuse = judge.refuse = lambda _: None
-    rollouts = await play(tmp_path, model, "scores_refusals", tasks, concurrency=1)
+    rollouts = await play(tmp_path, model, "scores_refusals", tasks, **more)
     assert [it.reward for it in rollouts] == [0] + [1] * 8
 
 

@@ -15,6 +15,7 @@ class Blocker(quiesce.Participant):
     """Blocks the trainer in the first hold that has a short lease, until that has expired."""
 
     name = "blocker"
+    belongs_to_checkpoint = False
 
     def __init__(self):
         self.leases_s = []

@@ -85,4 +85,4 @@ def test_quiesce_run_fails_a_call_of_unknown_origin_only_if_it_collects_tokens(
     folder.run(*flags, agent=("--agent", "tests.jobs.doubtful_agents:asks_without_context"))
     [result] = folder.results()
     assert ("UncapturedModelCall" in (result["error"] or "")) == bool(flags)
-    assert "uncertain_turns" in result["marks"]
+    assert ("uncertain_turns" in result["marks"]) == (not flags)

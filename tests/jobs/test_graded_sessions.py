@@ -75,7 +75,7 @@ async def test_a_session_that_never_answers_is_replaced(model, new_job, tasks):
 
 async def test_a_rollout_that_starts_over_may_find_its_old_session(new_job, tasks):
     retried = [task | {"fails_once": True} for task in tasks if task["kind"] in ("object", "tool")]
-    async with new_job(workers=1) as job:
+    async with new_job(workers=1, on_error="retry") as job:
         groups = await job.play(1, [*retried, tasks[-1]])
     assert [one.repeated_effects for [one] in groups] == [True, True, False]
 

@@ -182,7 +182,7 @@ async def test_the_job_goes_back_to_the_checkpoint_that_the_trainer_has(model, t
         await job.checkpoint(list)
     async with Job(tmp_path, **options(model.url, step=11)) as job:
         assert results(await job.play(12, tasks_of(12))) == undisturbed(tasks_of(12))
-    assert model.repeated == set()
+    assert {prompt[:3] for prompt, _ in model.repeated} == {"s12"}
     with pytest.raises(SnapshotRejected):
         async with Job(tmp_path, **options(model.url, step=3)):
             pass
@@ -201,7 +201,7 @@ async def test_tokens_after_a_failed_update_have_no_version(model, tmp_path):
 
 async def test_a_failing_agent_costs_only_its_own_group(model, tmp_path):
     tasks = [{"name": "good"}, {"name": "bad", "fails": 1}]
-    async with Job(tmp_path, **options(model.url, max_start_overs=0)) as job:
+    async with Job(tmp_path, **options(model.url, max_start_overs=0, on_error="retry")) as job:
         for _ in range(2):
             with pytest.raises(Refused, match="gave_up"):
                 await job.play(1, tasks)
