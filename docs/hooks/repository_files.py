@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
@@ -19,7 +17,6 @@ from mkdocs.structure.files import File, Files
 
 DOCS = Path(__file__).resolve().parents[1]
 REPOSITORY = DOCS.parent
-CLAUSE_INDEX = REPOSITORY / "specs" / "safeguards.md"
 # Code comes first in the pattern, so that text that looks like a link inside it is skipped.
 CODE_OR_LINK = re.compile(
     r"^```.*?^```$|`[^`\n]*`|\]\((?P<path>[\w./-]+)(?P<anchor>#[\w-]+)?\)", re.MULTILINE | re.DOTALL
@@ -36,7 +33,7 @@ def site_path(path: Path) -> str:
         return f"{copy}/README.md"
     if path.suffix == ".md":
         return copy
-    # The specs link to hundreds of source files. As plain text they cost no time to render.
+    # Pages link to many source files. As plain text they cost no time to render.
     return f"{copy}.md" if path.is_relative_to(REPOSITORY / "examples") else f"{copy}.txt"
 
 
@@ -52,9 +49,6 @@ def markdown_of(path: Path) -> str:
         ]
         return "\n".join([markdown_of(readme) if readme.exists() else title, *entries])
     text = path.read_text(encoding="utf-8")
-    if path == CLAUSE_INDEX:
-        command = [sys.executable, "-m", "specs.clauses"]
-        text += "\n" + subprocess.check_output(command, cwd=REPOSITORY, text=True)
     return text if path.suffix == ".md" else f"{title}\n````{path.suffix[1:]}\n{text}````\n"
 
 

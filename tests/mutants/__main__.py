@@ -1,9 +1,6 @@
 """`make mutants` removes each safeguard from a copy of the tree, and checks that its test fails.
 
-    python -m tests.mutants [words]     words: clauses (S5), or parts of a file or test name
-
-Without words, it tries up to 30 rows whose file or test changed in this round of commits or the day
-before, and a sample of the others. SAMPLE=all tries every row.
+    python -m tests.mutants [words]     words: parts of a file's or a test's name; default: all
 
 First, all the named tests must pass on an unchanged copy. Then, two at a time, each safeguard is
 removed from its own copy, and its test is run there. The exit code is 1 if a mutant survives, or if
@@ -25,17 +22,14 @@ from pathlib import Path
 from attrs import frozen
 
 from tests import sampling
-from tests.ci import rounds
 from tests.mutants.safeguard import Safeguard, apply, problem_of
 from tests.mutants.safeguards import SAFEGUARDS
 
 ROOT = Path(__file__).parents[2]
 AT_A_TIME = 2
-DAY_S = 24 * 3600
-OF_THE_CHANGED, OF_THE_OTHERS = 30, 10  # The sample sizes for each round.
 TEST_LIMIT_S = 30  # A test that hangs without its safeguard counts as detecting the mutant.
 RUN_LIMIT_S = 300  # A run whose threads never end counts as a fault of the test.
-ALL_LIMIT_S = 3000  # For all tests on the unchanged copy. It is generous, for a busy machine.
+ALL_LIMIT_S = 600  # For all tests on the unchanged copy. It is generous, for a busy machine.
 FAILED = 1  # pytest's exit code for "tests were collected and run, and some failed"
 PYTEST = ("-m", "pytest", "-q", "-x", "-p", "no:cacheprovider")
 
@@ -50,7 +44,7 @@ class Verdict:
 
 
 def main(words: Sequence[str] = ()) -> int:
-    rows = [row for row in SAFEGUARDS if _has(row, words)] if words else chosen()
+    rows = [row for row in SAFEGUARDS if not words or _has(row, words)]
     if wrong := [problem for row in SAFEGUARDS if (problem := problem_of(row, ROOT))]:
         print(*wrong, sep="\n")
         return 1
@@ -63,29 +57,6 @@ def main(words: Sequence[str] = ()) -> int:
             print(problem)
             return 1
         return report(judge(rows, whole))
-
-
-def chosen() -> Sequence[Safeguard]:
-    print(sampling.said(), flush=True)
-    if sampling.name() == sampling.ALL:
-        return SAFEGUARDS
-    new = changed()
-    old = [row for row in SAFEGUARDS if new.isdisjoint({row.file, row.test.partition("::")[0]})]
-    recent = [row for row in SAFEGUARDS if row not in old]
-    tried = sampling.some(recent, OF_THE_CHANGED, "changed safeguards", key=repr)
-    tried += sampling.some(old, OF_THE_OTHERS, "safeguards", key=repr)
-    return [row for row in SAFEGUARDS if row in tried]
-
-
-def changed() -> set[str]:
-    """Return the files added or modified since a day before this round, excluding pure moves."""
-    since = f"--since={max(rounds.of_checkout(), default=0) - DAY_S}"
-    return set(_git("log", since, "--format=", "--name-only", "--diff-filter=AM", "-M").split())
-
-
-def _git(*arguments: str) -> str:
-    command = ["git", *arguments]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
 
 
 def judge(rows: Iterable[Safeguard], whole: Path) -> Iterable[Verdict]:
@@ -126,7 +97,7 @@ def report(verdicts: Iterable[Verdict]) -> int:
 
 
 def _has(row: Safeguard, words: Sequence[str]) -> bool:
-    return row.clause in words or any(word in f"{row.file} {row.test}" for word in words)
+    return any(word in f"{row.file} {row.test}" for word in words)
 
 
 def _copied(tree: Path, to: Path, copy: Callable[[str, str], object] = shutil.copy2) -> Path:

@@ -8,13 +8,13 @@ from functools import cache
 from pathlib import Path
 
 
-@dataclass(frozen=True)  # The site is built from these rows, in an environment without attrs.
+@dataclass(frozen=True)  # CI reads the rows before it has an environment with attrs.
 class Safeguard:
-    """A place in the source that some clause depends on, and the test that fails without it.
+    """A place in the source that a guarantee depends on, and the test that fails without it.
 
     line: Text that occurs exactly once in `file`. Keep it short, so that it is easy to find again.
     without: The text that replaces `line` to remove the safeguard.
-    protects: The clause number, and the behaviour that depends on the safeguard.
+    protects: The behaviour that depends on the safeguard.
     test: The node id of that test. An id without parameters covers all of the test's cases.
     """
 
@@ -23,10 +23,6 @@ class Safeguard:
     without: str
     protects: str
     test: str
-
-    @property
-    def clause(self) -> str:
-        return self.protects.partition(":")[0]
 
 
 def problem_of(safeguard: Safeguard, root: Path) -> str:

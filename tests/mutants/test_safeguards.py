@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.mutants.__main__ import ROOT, judge, report
-from tests.mutants.follow import Sources
 from tests.mutants.safeguard import Safeguard, problem_of
 from tests.mutants.safeguards import SAFEGUARDS
 
@@ -27,7 +26,7 @@ TEST = "from rule import allowed\n\ndef test_it():\n    assert allowed(1) and no
 
 
 def safeguard(line: str, without: str, test: str = "test_it") -> Safeguard:
-    return Safeguard("rule.py", line, without, "A1: numbers are small", f"test_rule.py::{test}")
+    return Safeguard("rule.py", line, without, "numbers are small", f"test_rule.py::{test}")
 
 
 @pytest.fixture
@@ -72,16 +71,3 @@ def test_a_row_that_does_not_match_the_source_is_reported(
     problem = problem_of(row, tree)
     assert words in problem
     assert bool(words) == bool(problem)
-
-
-def test_a_row_follows_its_line_into_another_file_and_through_a_rename() -> None:
-    moved = RULE.replace("number", "count")
-    sources = Sources({"other.py": "def small(size):\n    return size < 3\n", "rules.py": moved})
-    row = sources.follow(safeguard("return number > 0 and", "return number != 5 and"), RULE)
-    assert (row.file, row.line) == ("rules.py", "return count > 0 and")
-    assert row.without == "return count != 5 and"
-
-
-def test_a_row_whose_line_is_gone_is_not_guessed() -> None:
-    sources = Sources({"rule.py": "def allowed(number):\n    return True\n"})
-    assert sources.follow(safeguard("number > 0 and number < 10", "True"), RULE) is None
