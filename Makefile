@@ -107,7 +107,7 @@ test-py314: ## Run both, and the installations, on Python 3.14; needs micromamba
 	$(MAKE) --no-print-directory --keep-going --jobs 1 test test-integration test-install VERSIONS=py314
 
 test-all: export SAMPLE = all
-test-all: ## Run every case of every suite except test-vllm and test-latest, which takes hours
+test-all: ## Run every case of every suite except test-vllm, test-latest and test-unlocked, which takes hours
 	$(MAKE) --no-print-directory --keep-going test test-integration test-faults test-http-faults test-agents \
 		test-environments test-libraries test-verifiers test-report \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
@@ -275,6 +275,10 @@ test-routers: .venv-model-servers/ready .venv-vllm/sglang ## Test both stock rou
 test-latest: export ON_LOOPBACK := $(ON_LOOPBACK)
 test-latest: .venv/test ## Try the newest release of each integration; ARGS="trl verl" picks some
 	@$(BIN)/python -m tests.latest $(ARGS)
+
+test-unlocked: export ON_LOOPBACK := $(ON_LOOPBACK)
+test-unlocked: .venv/test .venv-torch/torch.txt ## Install each extra and example without a lock; ARGS="server examples/trl" picks some
+	@$(BIN)/python -m tests.unlocked --newer-python $(lastword $(PYTHONS)) $(ARGS)
 
 bench: .venv-bench/ready ## Measure what quiesce costs; ARGS=--record puts the figures into the manual
 	$(ON_LOOPBACK) .venv-bench/bin/python -m benchmarks $(ARGS)

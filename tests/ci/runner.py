@@ -9,15 +9,17 @@ import shlex
 import shutil
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
-from tests.ci import rounds
+from tests.ci import changes, rounds
 from tests.ci.processes import ProcessTree
-from tests.ci.steps import REQUIRED, STEPS, Step, plan
+from tests.ci.steps import PROMISED, REQUIRED, STEPS, Step, plan
 
 BUDGET_S = 39 * 60  # The last minute is for stopping a step.
+# On a slow machine, promised suites and required steps may exceed the budget by this much.
+OVERTIME_S = {PROMISED: 15 * 60, REQUIRED: 30 * 60}
 # A step hangs if it prints nothing for HANG_S, or runs that much longer than a busy machine needs.
 HANG_S = 12 * 60
 BUSY_FACTOR = 4
@@ -29,8 +31,12 @@ class Outcome(StrEnum):
     PASSED = "passed"
     FAILED = "FAILED"
     HUNG = "HUNG"
+    TOO_LATE = "TOO LATE"
     CUT_OFF = "cut off"
     LEFT_OUT = "left out"
+
+
+FAILURES = (Outcome.FAILED, Outcome.HUNG, Outcome.TOO_LATE)
 
 
 @dataclass(frozen=True)
@@ -48,12 +54,15 @@ def main() -> int:
     add = parser.add_argument
     add("steps", nargs="*", help="run only these, in the existing environments and with no budget")
     add("--release", action="store_true", help="run every step, with no budget")
+    add("--since", metavar="COMMIT", help="choose slow suites by the changes since this commit")
     add("--list", action="store_true", help="print the steps in order, and run nothing")
     given = parser.parse_args()
     if unknown := [name for name in given.steps if name not in by_name]:
         parser.error(f"There is no step {unknown[0]}. Choose from: {', '.join(by_name)}.")
     if given.steps and given.release:
         parser.error("--release runs every step. Give either that or the names of steps.")
+    if given.since is not None and not changes.is_commit(given.since):
+        parser.error(f"There is no commit {given.since!r}. Give --since a commit or a branch.")
 
     round_number = len(rounds.of_checkout())
     sample = os.environ.get("SAMPLE") or str(round_number)
@@ -61,12 +70,14 @@ def main() -> int:
         steps = [by_name[name] for name in given.steps or by_name]
         deadline = math.inf
     else:
-        steps = plan(STEPS, int(sample) if sample.isdecimal() else round_number)
+        turn = int(sample) if sample.isdecimal() else round_number
+        steps = plan(STEPS, turn, changes.batches(given.since), changes.tracked_files())
         deadline = time.monotonic() + BUDGET_S
     print(f"SAMPLE={sample}", flush=True)
     if given.list:
         for step in steps:
-            print(f"{step.name:22}{step.estimate_s:5} s  {step.tier.name.lower()}")
+            tier = step.tier.name.lower()
+            print(f"{step.name:22}{step.estimate_s:5} s  {tier:10}{step.chosen_by}".rstrip())
         return 0
 
     os.environ.update(SAMPLE=sample, RAY_USAGE_STATS_ENABLED="0")
@@ -83,12 +94,15 @@ def main() -> int:
 def run_all(steps: Sequence[Step], deadline: float) -> list[Result]:
     results = []
     for step in steps:
-        if step.tier is REQUIRED:
-            results.append(run(step, math.inf))
-        elif time.monotonic() + step.estimate_s < deadline:
-            results.append(run(step, deadline))
+        ends_at = deadline + OVERTIME_S.get(step.tier, 0)
+        needs_s = 0 if step.tier in OVERTIME_S else step.estimate_s
+        if time.monotonic() + needs_s < ends_at:
+            result = run(step, ends_at)
         else:
-            results.append(Result(step, Outcome.LEFT_OUT))
+            result = Result(step, Outcome.LEFT_OUT)
+        if step.tier is REQUIRED and result.outcome in (Outcome.CUT_OFF, Outcome.LEFT_OUT):
+            result = replace(result, outcome=Outcome.TOO_LATE)
+        results.append(result)
     return results
 
 
@@ -126,7 +140,7 @@ def wait(tree: ProcessTree, deadline: float, overdue_at: float) -> Outcome:
 
 def report(results: Sequence[Result], sample: str) -> int:
     """Print all that a reader of the log's end needs, and return the run's exit code."""
-    failed = [one for one in results if one.outcome in (Outcome.FAILED, Outcome.HUNG)]
+    failed = [one for one in results if one.outcome in FAILURES]
     not_run = [one for one in results if one.outcome in (Outcome.CUT_OFF, Outcome.LEFT_OUT)]
     for result in failed:
         print(f"\n=== The end of {LOGS / result.step.name}.log", *result.last_lines, sep="\n")
@@ -138,9 +152,12 @@ def report(results: Sequence[Result], sample: str) -> int:
     print(f"{'total':31}{sum(result.took_s for result in results):8.0f}")
 
     prefix = f"  SAMPLE={shlex.quote(sample)}"
-    if not_run:
-        print("\nThere was no time for some steps. Run them with:")
-        print(prefix, ".ci/run", *(result.step.name for result in not_run))
+    if others := [result.step.name for result in not_run if not result.step.chosen_by]:
+        print("\nThere was no time for these suites of the rotation:")
+        print(prefix, ".ci/run", *others)
+    if chosen := [result.step.name for result in not_run if result.step.chosen_by]:
+        print("\nThere was no time for these suites, although their files have changed:")
+        print(prefix, ".ci/run", *chosen)
     if failed:
         print("\nRepeat the failures with:")
     for result in failed:

@@ -1,7 +1,8 @@
-"""CI gives every suite its turn, keeps to its budget, and reports every failure."""
+"""CI chooses suites by changed paths, keeps to its budget, and reports every failure."""
 
 from __future__ import annotations
 
+import fnmatch
 import math
 import os
 import re
@@ -12,13 +13,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.ci import rounds, runner
+from tests.ci import changes, rounds, runner
 from tests.ci.runner import Outcome, Result
-from tests.ci.steps import RELEASE, REQUIRED, SLOW, STEPS, Step, plan
+from tests.ci.steps import PROMISED, PROMISED_S, RELEASE, REQUIRED, SLOW, STEPS, Step, covered, plan
 from tests.fresh import REPOSITORY
+from tests.mutants.safeguards import SAFEGUARDS
 
 HOUR_S = 3600
 SLOW_NAMES = {step.name for step in STEPS if step.tier is SLOW}
+SANDBOX_SUITES = {"test-terminal", "test-docker", "test-programs"}
 
 
 def commits(count: int, hour: int) -> list[int]:
@@ -55,27 +58,137 @@ def test_every_suite_of_the_makefile_is_a_step() -> None:
     assert {name for name in targets - names if "test-" in name} == {"test-all", "test-security"}
 
 
-@pytest.mark.parametrize("slowdown", [1, 1.5, 2, 4])
-def test_a_busy_machine_runs_fewer_steps_and_starves_no_slow_suite(monkeypatch, slowdown) -> None:
-    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+@pytest.fixture(scope="module")
+def files() -> list[str]:
+    return changes.tracked_files() or pytest.skip("needs a git checkout")
 
-    def run(step: Step, deadline: float) -> Result:
-        clock.now = min(deadline, clock.now + slowdown * step.estimate_s)
-        return Result(step, Outcome.PASSED if clock.now < deadline else Outcome.CUT_OFF)
 
-    monkeypatch.setattr(runner, "time", clock)
-    monkeypatch.setattr(runner, "run", run)
+def promised(steps: list[Step]) -> set[str]:
+    return {step.name for step in steps if step.tier is PROMISED}
+
+
+def test_every_slow_suite_has_patterns_and_each_matches_a_file(files) -> None:
+    assert {step.name for step in STEPS if step.paths} == SLOW_NAMES
+    patterns = {pattern for step in STEPS for pattern in step.paths.split()}
+    assert [pattern for pattern in patterns if not fnmatch.filter(files, pattern)] == []
+
+
+def test_every_file_with_a_safeguard_chooses_the_mutants() -> None:
+    (mutants,) = (step for step in STEPS if step.name == "mutants")
+    guarded = {row.file for row in SAFEGUARDS}
+    assert covered(mutants, guarded) == guarded
+
+
+def test_the_promised_suites_fit_into_the_budget() -> None:
+    required_s = sum(step.estimate_s for step in STEPS if step.tier is REQUIRED)
+    assert required_s + PROMISED_S <= runner.BUDGET_S
+    assert max(step.estimate_s for step in STEPS if step.tier is SLOW) <= PROMISED_S
+
+
+def test_a_change_to_any_sandbox_file_is_promised_a_sandbox_suite(files) -> None:
+    """That also holds right after a change to every file, which may still count as recent."""
+    source = [path for path in files if not path.startswith("tests/")]
+    for number, path in enumerate(fnmatch.filter(files, "quiesce/sandboxes/*")):
+        steps = plan(STEPS, number, [{path, "CHANGELOG.md"}, source], source)
+        suites = {"test-nemo-gym", "test-nemo-gym-newest"} if "nemo" in path else SANDBOX_SUITES
+        assert promised(steps) & suites, path
+
+
+def test_each_changed_path_gets_its_most_specific_suite_before_any_gets_a_second() -> None:
+    files = ["a/x", "a/y", "a/z", "b/1", "b/2", "b/3", "b/4", "c/1"]
+    paths = {"other": "c/*", "all": "*", "b": "b/*", "a": "a/*", "x": "a/x"}
+    steps = [Step(name, SLOW, 1, paths=patterns) for name, patterns in paths.items()]
+    planned = plan(steps, 0, [{"a/x", "b/1"}], files)
+    assert [step.name for step in planned] == ["x", "b", "a", "all", "other"]
+    assert [step.chosen_by for step in planned] == ["a/x", "b/1", "a/x", "a/x", ""]
+    assert promised(planned) == {"x", "b"}
+
+
+@pytest.fixture
+def play(monkeypatch):
+    """Return a function that runs steps on a simulated clock, and gives results and seconds."""
+
+    def play(steps: list[Step], slowdown: float) -> tuple[list[Result], float]:
+        clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+
+        def run(step: Step, deadline: float) -> Result:
+            clock.now = min(deadline, clock.now + slowdown * step.estimate_s)
+            return Result(step, Outcome.PASSED if clock.now < deadline else Outcome.CUT_OFF)
+
+        monkeypatch.setattr(runner, "time", clock)
+        monkeypatch.setattr(runner, "run", run)
+        return runner.run_all(steps, runner.BUDGET_S), clock.now
+
+    return play
+
+
+@pytest.mark.parametrize("slowdown", [1, 1.4])
+def test_a_busy_machine_runs_fewer_steps_and_starves_no_slow_suite(play, slowdown) -> None:
     passed = []
     for number in range(len(SLOW_NAMES)):
-        clock.now = 0
-        results = runner.run_all(plan(STEPS, number), runner.BUDGET_S)
+        results, took_s = play(plan(STEPS, number), slowdown)
         assert len(results) == sum(step.tier is not RELEASE for step in STEPS)
         assert runner.report(results, "7") == 0
-        if slowdown == 1:
-            assert clock.now <= runner.BUDGET_S
+        assert slowdown > 1 or took_s <= runner.BUDGET_S
         passed.append({one.step.name for one in results if one.outcome is Outcome.PASSED})
     assert set.intersection(*passed) >= {step.name for step in STEPS if step.tier is REQUIRED}
     assert set.union(*passed) >= SLOW_NAMES
+
+
+@pytest.mark.parametrize(
+    ("slowdown", "minutes", "code"), [(1, 40, 0), (1.5, 55, 0), (2.4, 70, 0), (100, 70, 1)]
+)
+def test_a_change_to_every_file_ends_in_time_and_names_what_did_not_fit(
+    play, files, capsys, *, slowdown, minutes, code
+) -> None:
+    results, took_s = play(plan(STEPS, 0, [files], files), slowdown)
+    assert took_s <= minutes * 60
+    assert runner.report(results, "7") == code
+    named = re.findall("have changed:\n.*.ci/run (.*)", capsys.readouterr().out)[0].split()
+    passed = {one.step.name for one in results if one.outcome is Outcome.PASSED}
+    assert set(named) == SLOW_NAMES - passed
+
+
+def git(folder: Path, *arguments: str, minute: int = 0) -> None:
+    command = ["git", "-c", "user.name=test", "-c", "user.email=test@example.invalid", *arguments]
+    env = {"PATH": os.environ["PATH"], "GIT_COMMITTER_DATE": f"{10**9 + 60 * minute} +0000"}
+    subprocess.run(command, cwd=folder, env=env, check=True, capture_output=True)
+
+
+def commit(folder: Path, path: str, minute: int) -> None:
+    (folder / path).write_text(path)
+    git(folder, "add", path)
+    git(folder, "commit", "--message", path, minute=minute)
+
+
+@pytest.fixture
+def clone(tmp_path: Path) -> Path:
+    """A fresh clone of a history with an old commit, an earlier change and the newest one."""
+    git(tmp_path, "init", "origin")
+    for path, minute in {"old": 0, "earlier": 5000, "first": 5060, "second": 5065}.items():
+        commit(tmp_path / "origin", path, minute)
+    git(tmp_path, "clone", "origin", "clone")
+    return tmp_path / "clone"
+
+
+def test_a_fresh_clone_counts_recent_commits_with_the_newest_batch_first(clone: Path) -> None:
+    assert changes.batches(None, clone) == [{"first", "second"}, {"earlier"}]
+
+
+def test_a_branch_counts_its_own_commits_and_its_uncommitted_files(clone: Path) -> None:
+    commit(clone, "mine", 5070)
+    git(clone, "mv", "old", "moved")
+    (clone / "new").touch()
+    assert changes.batches(None, clone) == [{"mine", "old", "moved", "new"}]
+
+
+def test_a_given_base_replaces_the_guess(clone: Path) -> None:
+    assert changes.batches("HEAD~", clone) == [{"second"}]
+    assert changes.batches("HEAD", clone) == []
+
+
+def test_a_tree_without_git_has_no_changes(tmp_path: Path) -> None:
+    assert changes.batches(None, tmp_path) == []
 
 
 @pytest.mark.parametrize(
@@ -171,7 +284,8 @@ def test_make_check_continues_after_a_failing_command(shell, tmp_path: Path) -> 
     assert "specs/generate.py --check" in done.stdout
 
 
-def test_an_unknown_step_is_refused_before_anything_runs(shell) -> None:
-    done = shell("python -m tests.ci.runner check tset")
+@pytest.mark.parametrize("arguments", ["check tset", "--list --since tset"])
+def test_an_unknown_step_or_commit_is_refused_before_anything_runs(shell, arguments) -> None:
+    done = shell(f"python -m tests.ci.runner {arguments}")
     assert (done.returncode, done.stdout) == (2, "")
     assert "tset" in done.stderr
