@@ -141,5 +141,6 @@ nav:
       - contributing/architecture.md
       - contributing/testing.md
       - contributing/simulation.md
+      - contributing/decisions.md
       - Specifications: repository/specs/README.md
       - Changelog: repository/CHANGELOG.md
