@@ -584,11 +584,11 @@ TOKEN_CAPTURE = (
         test="tests/unit/quiesce/servers/policy/test_transparent.py::test_a_loop_is_restored_after_calls_that_are_not_turns",
     ),
     Safeguard(
-        protects="a rollout becomes as few sequences as possible",
-        file="participants/controller/trajectory.py",
-        line="key=lambda generation: len(generation.prompt_ids)",
-        without="key=lambda generation: -len(generation.prompt_ids)",
-        test="tests/unit/participants/controller/test_trajectory.py::test_there_are_as_few_sequences_as_possible",
+        protects="a grammar does not restart in the middle of a reply",
+        file="quiesce/servers/policy/tokens/generation.py",
+        line="rendered.can_continue or",
+        without="True or",
+        test="tests/token_mode/test_continuing.py::test_a_call_that_cannot_continue_is_generated_again_and_counted",
     ),
     Safeguard(
         protects="a transient error does not disable token capture",
