@@ -29,7 +29,7 @@ $(sort .venv/bin/uv $(FULL)/bin/uv): %/bin/uv:
 # than --compile-bytecode.
 .venv/test: requirements/test.txt pyproject.toml tests/quick_start.py .venv/bin/uv
 	$(INSTALL) -r $<
-	$(BIN)/python -c 'import quiesce.cli, quiesce.demo.supervisor, quiesce.demo.trainer, uvicorn'
+	$(BIN)/python -c 'import quiesce.cli, quiesce.demo.supervisor, uvicorn'
 	$(BIN)/python -m tests.quick_start
 	touch $@
 

@@ -20,9 +20,8 @@ from pathlib import Path
 import httpx
 
 from quiesce.controller import MemoryDataPlane
-from quiesce.demo.frozenlake import Lake
+from quiesce.demo.lake import MOVES, Lake, play
 from quiesce.demo.scripted import Scripted
-from quiesce.demo.servers import MOVES, play
 from quiesce.gym import (
     AgentServer,
     GymCoordinator,
@@ -98,7 +97,7 @@ def run_server(name, ports, root, token):
     elif name == "policy":
         app = PolicyServer(name, urls["model"], HttpSink(urls["rows"], token), root, token).app
     elif name == "tools":
-        lake = Lake(root / "effects.jsonl")
+        lake = Lake()
         options = {"root": root, "token": token, "reads": ["/verify"], "forkable": True}
         app = ResourceServer(name, lake.app, lake, **options).app
     else:

@@ -14,8 +14,7 @@ from typing import Any
 from attrs import fields
 
 from quiesce.cli.command import print_lines
-from quiesce.demo import sabotage
-from quiesce.demo.options import ALL, ENVS, LOSSES, MODEL_SERVERS, NEMO_GYM, PROGRAMS, Options
+from quiesce.demo.options import Options
 from quiesce.query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed
 from quiesce.util.importing import install_command
 from quiesce.util.logs import plain
@@ -24,7 +23,6 @@ from quiesce.util.logs import plain
 MODULES = {
     "demo": ("starlette", "uvicorn", "orjson", "gymnasium", "rich"),
     "tq": ("ray", "torch", "transfer_queue"),
-    "nemo-gym": ("nemo_gym",),
     "llm": ("xllamacpp", "gguf", "huggingface_hub"),
 }
 # The option and value to use when a part is not installed, unless the user has set that option.
@@ -34,14 +32,7 @@ FALLBACKS = {"llm": ("policy", "scripted"), "tq": ("data_plane", "memory")}
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `quiesce demo` to its parser."""
     add = parser.add_argument
-    add("--env", choices=ENVS, help="the environment of the rollouts")
-    add("--gym-python", metavar="FILE", help="the Python that has nemo-gym, if not this one")
-    add("--model-server", choices=MODEL_SERVERS, help="which of NeMo Gym's model servers to use")
-    add(
-        "--policy",
-        choices=["llm", "scripted"],
-        help="default: llm, if installed; scripted for programs",
-    )
+    add("--policy", choices=["llm", "scripted"], help="default: llm, if installed")
     add("--llm", metavar="MODEL", help="a SmolLM2 model: its name on Hugging Face, or a folder")
     add(
         "--data-plane",
@@ -49,30 +40,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="default: transfer_queue, if installed",
     )
     add("--rollouts", type=int, help="number of rollouts, a multiple of 4")
-    add("--turns", type=int, help="length of the longest FrozenLake rollouts")
+    add("--turns", type=int, help="turns of each rollout")
     add("--crashes", type=int, help="how many times to kill all processes")
-    add(
-        "--lose",
-        choices=[*LOSSES, ALL],
-        help="kill only one server of this kind while the job continues",
-    )
     add("--seed", type=int, help="the random seed")
     add("--concurrency", type=int, help="rollouts in flight")
-    add(
-        "--drain",
-        choices=["calls", "none"],
-        help="does a pause wait for model replies? (default: none for llm and programs)",
-    )
-    add("--interval-s", type=float, help="seconds between snapshots")
+    add("--interval-s", type=float, help="seconds between snapshots (default: automatic)")
     add("--delay-s", type=float, help="seconds that a scripted reply takes")
     add("--deadline-s", type=float, help="time limit of the demo, in seconds")
     add("--folder", type=Path, help="where to keep its files (default: a new temporary folder)")
-    add("--plain", action="store_true", help="no live display and no colours")
-    add("--verbose", action="store_true", help="print every event, and tables at the end")
-    add("--rewind", action="store_true", help="after the second kill, go back two snapshots")
+    add("--plain", action="store_true", help="no progress bar and no colours")
+    add("--verbose", action="store_true", help="print how each rollout continues and ends")
     add("--servers", metavar="AxT", help="numbers of agent and tool servers, such as 2x3")
     add("--restore-onto", metavar="AxT", help="numbers of servers after every other kill")
-    add("--sabotage", choices=sorted(sabotage.KINDS), help="break something on purpose")
 
 
 def _absent(*parts: str) -> list[str]:
@@ -85,7 +64,6 @@ def _missing(options: Options) -> list[str]:
     needed = {
         "demo": True,
         "tq": options.data_plane == "transfer_queue",
-        "nemo-gym": options.env.startswith(NEMO_GYM) and options.gym_python is None,
         "llm": options.policy == "llm",
     }
     return [part for part in MODULES if needed[part] and _absent(part)]
@@ -101,36 +79,16 @@ def _check(options: Options, folder: Path | None) -> None:
     if folder and folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         problem = "is not empty" if folder.is_dir() else "is not a folder"
         raise Failed(f"{folder} {problem}: name a new folder, or leave --folder out", USAGE)
-    if options.gym_python and not shutil.which(options.gym_python):
-        raise Failed(f"--gym-python {options.gym_python} is not an executable file", USAGE)
-    missing = _missing(options)
-    if "nemo-gym" in missing and sys.version_info < (3, 12):
-        raise Failed(
-            "NeMo Gym needs Python 3.12 or newer. Install the extras demo and nemo-gym in such an "
-            "environment, and pass its Python as --gym-python",
-            USAGE,
-        )
-    if missing:
+    if missing := _missing(options):
         raise Failed(
             f"this demo needs {', '.join(_absent(*missing))}. Run: {_install(missing)}", USAGE
         )
-    if options.env == PROGRAMS:
-        from quiesce.sandboxes.backends import bubblewrap
-        from quiesce.sandboxes.backends.port import SandboxError
-
-        try:
-            bubblewrap.find()
-        except SandboxError as error:
-            raise Failed(str(error), USAGE) from None
 
 
 def execute(args: argparse.Namespace) -> int:
     """Run the demo. Return 0 if the audit passes, and 1 if it fails or the demo cannot finish."""
     values = {field.name: getattr(args, field.name) for field in fields(Options)}
     chosen: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
-    # This is not an error, because `make demo` passes --policy llm before the user's own flags.
-    overruled = args.env == PROGRAMS and args.policy == "llm"
-    chosen |= {"policy": "scripted"} if args.env == PROGRAMS else {}
     if args.llm is not None:
         chosen.setdefault("policy", "llm")
     replaced = [part for part, (key, _) in FALLBACKS.items() if key not in chosen and _absent(part)]
@@ -141,10 +99,6 @@ def execute(args: argparse.Namespace) -> int:
         raise Failed(str(error), USAGE) from None
     folder = args.folder and args.folder.expanduser()
     _check(options, folder)
-    if overruled:
-        print_lines(
-            [f"--env {PROGRAMS} uses --policy scripted: the LLM is too small to code."], stderr=True
-        )
     if replaced:
         flags = " ".join(f"--{key.replace('_', '-')} {value}" for key, value in fallbacks.items())
         notice = f"Using what is installed: {flags}. For the full demo, run: {_install(replaced)}"
@@ -167,43 +121,42 @@ def _show(options: Options, chosen_folder: Path | None) -> int:
     """Run the demo, print its progress and audit, and return the exit code."""
     # Imported here to keep the other subcommands fast.
     from rich.console import Console
+    from rich.progress import MofNCompleteColumn, Progress
     from rich.text import Text
 
-    from quiesce.demo.envs import DemoFailed
-    from quiesce.demo.events import Progress
-    from quiesce.demo.processes import raise_on_first_signal
-    from quiesce.demo.report import Display, tables
-    from quiesce.demo.spec import env_of
-    from quiesce.demo.supervisor import LosingSupervisor, LossStory, Supervisor
+    from quiesce.demo.processes import DemoFailed, raise_on_first_signal
+    from quiesce.demo.supervisor import Demo
+    from quiesce.demo.trainer import JOB_FOLDER
 
     if options.policy == "llm":
         _prepare_llm(options.llm)
     folder = chosen_folder or Path(tempfile.mkdtemp(prefix="quiesce-demo-"))
     raise_on_first_signal()
     console = Console(force_terminal=False if options.plain else None, highlight=False)
-    progress = Progress()
-    story = (LossStory if options.lose else env_of(options).story)(options, progress)
-    supervisor = LosingSupervisor if options.lose else Supervisor
-    with Display(progress, console, None if options.verbose else story) as display:
-        try:
-            ended = supervisor(options, folder.resolve(), display).run()
-        except DemoFailed as failed:
-            console.print("\n[bold red]The demo failed.[/]")
-            display.print([*str(failed).split("\n"), f"The demo's files are in {folder}"])
-            return REFUSED
-        except KeyboardInterrupt:
-            console.print("\nInterrupted. All of the demo's processes have stopped.")
-            return INTERRUPTED
-    if options.verbose:
-        console.print(*tables(progress, ended.audit.figures, ended.rows))
-    display.print(story.ending(ended.audit))
-    for problem in ended.audit.problems:
-        console.print(Text("broken: ", style="bold red") + Text(plain(problem)), soft_wrap=True)
+    columns = *Progress.get_default_columns()[:2], MofNCompleteColumn()
+    bar = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    turns = bar.add_task("turns", total=options.rollouts * options.turns)
+
+    def say(text: str, style: str = "") -> None:
+        console.print(Text(plain(text, lines=True), style=style), soft_wrap=True)
+
+    try:
+        with bar:
+            demo = Demo(options, folder.resolve(), say, lambda n: bar.update(turns, completed=n))
+            problems = demo.run()
+    except DemoFailed as failed:
+        say("The demo failed.", "bold red")
+        say(f"{failed}\nThe demo's files are in {folder}")
+        return REFUSED
+    except KeyboardInterrupt:
+        say("\nInterrupted. All of the demo's processes have stopped.")
+        return INTERRUPTED
+    for problem in problems:
+        say(problem, "bold red")
     program = ["quiesce"] if shutil.which("quiesce") else [sys.executable, "-m", "quiesce"]
     for what, command in (("snapshots", "list"), ("rollouts", "rollouts")):
-        command_line = shlex.join([*program, command, str(folder / "snapshots")])
-        display.print([f"To see the {what}: {command_line}"])
-    if ended.audit.problems:
+        say(f"To see the {what}: {shlex.join([*program, command, str(folder / JOB_FOLDER)])}")
+    if problems:
         return REFUSED
-    console.print("[bold green]Passed: every invariant holds.[/]")
+    say("Passed: the kills changed no sample.", "bold green")
     return OK

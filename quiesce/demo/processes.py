@@ -18,14 +18,18 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from quiesce.demo.forkserver import Forked, fork
+import httpx
 
 MARK = "QUIESCE_DEMO_MARK"
 PORTS_EACH = 200
 STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # termination signals
+
+
+class DemoFailed(Exception):
+    """The demo could not finish. The message names the process and the cause."""
 
 
 class ProcessGroup:
@@ -35,7 +39,7 @@ class ProcessGroup:
         self.mark = secrets.token_hex(8)
         self._logs = logs
         self._logs.mkdir(parents=True, exist_ok=True)
-        self.processes: dict[str, subprocess.Popen[bytes] | Forked] = {}
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(
         self,
@@ -62,40 +66,16 @@ class ProcessGroup:
         self.processes[name] = process
         return process
 
-    def start_forkserver(
-        self, module: str, imported: Sequence[str], *, env: Mapping[str, str], python: str
-    ) -> subprocess.Popen[bytes]:
-        """Start a process that imports `module` and `imported` once, and forks on request.
-
-        That process belongs to this group. Each fork belongs to the group that requested it.
-        """
-        served = ("quiesce.demo.forkserver", module, *imported)
-        return self.start("forkserver", *served, env=env, python=python, pipes=True)
-
-    def fork(
-        self,
-        name: str,
-        forkserver: subprocess.Popen[bytes],
-        *arguments: str,
-        env: Mapping[str, str],
-    ) -> None:
-        """Start a process quickly, as a fork of `forkserver`, which has done the imports."""
-        self.processes[name] = fork(forkserver, arguments, env, self._log(name))
-
     def exited(self) -> dict[str, int]:
         """Return the exit codes of the processes that have exited on their own, by name."""
         codes = {name: process.poll() for name, process in self.processes.items()}
         return {name: code for name, code in codes.items() if code is not None}
 
-    def send(self, name: str, number: signal.Signals) -> None:
-        """Send a signal to the named process."""
-        self.processes[name].send_signal(number)
-
-    def kill_one(self, name: str) -> None:
-        """SIGKILL one process and forget it, so that its name can be reused."""
-        process = self.processes.pop(name)
-        process.kill()
-        process.wait(timeout=10)
+    def raise_if_failed(self) -> None:
+        """Raise `DemoFailed` with the end of its log if a process has exited with an error."""
+        for name, code in self.exited().items():
+            if code != 0:
+                raise DemoFailed(f"{name} ended with code {code}:\n{self.tail(name)}")
 
     def kill(self) -> int:
         """SIGKILL the group's processes until none is left, and return how many there were."""
@@ -106,7 +86,7 @@ class ProcessGroup:
         """SIGKILL the group's processes and their children, and return how many there were."""
         killed: set[int] = set()
         deadline = time.monotonic() + 20.0
-        while (pids := marked_pids(self.mark) | self._forked()) and time.monotonic() < deadline:
+        while (pids := self._pids()) and time.monotonic() < deadline:
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
@@ -115,16 +95,12 @@ class ProcessGroup:
                 process.poll()
             time.sleep(0.05)
         for process in self.processes.values():
-            process.wait(timeout=10)
-            if isinstance(process, subprocess.Popen):
-                process.communicate()  # closes its pipes
+            process.communicate(timeout=10)  # This also closes its pipes.
         self.processes.clear()
         return len(killed)
 
-    def _forked(self) -> set[int]:
-        """Return the pids of the group's live forked processes, which lack the group's marker."""
-        here = (process for process in self.processes.values() if isinstance(process, Forked))
-        return {process.pid for process in here if process.poll() is None}
+    def _pids(self) -> set[int]:
+        return marked_pids(self.mark)
 
     def _log(self, name: str) -> Path:
         """Return the path of the named process's log file."""
@@ -189,6 +165,16 @@ def marked_pids(mark: str) -> set[int]:
                 if wanted in (entry / "environ").read_bytes().split(b"\0"):
                     found.add(int(entry.name))
     return found
+
+
+def is_healthy(port: int) -> bool:
+    """Return whether the local server on this port answers /health with status 200."""
+    try:
+        # Loading certificates would take longer than the request.
+        reply = httpx.get(f"http://127.0.0.1:{port}/health", verify=False, trust_env=False)
+    except httpx.HTTPError:
+        return False
+    return reply.status_code == httpx.codes.OK
 
 
 def free_ports(count: int) -> list[int]:

@@ -20,7 +20,7 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.demo.forkserver import end_with
+from tests.kills.forkserver import end_with
 
 _HEAD = struct.Struct("<QQ")  # Offset and length. A flush has length 0.
 

@@ -44,6 +44,17 @@ def test_a_killed_example_resumes_and_gives_the_same_result(
     assert second[-1] == whole[-1]
 
 
+def test_three_killed_servers_continue_their_rollouts_to_the_same_rewards(tmp_path: Path) -> None:
+    name = "parts/three_servers.py"
+    whole = run(name, tmp_path / "whole")
+    first = stop_at(name, tmp_path / "killed", "step 1", signal.SIGKILL)
+    assert not first[-1].startswith("done"), "it was killed before its end"
+    second = run(name, tmp_path / "killed")
+    assert second[0].startswith("from snapshot_")
+    assert any("continues after call-" in line for line in second)
+    assert second[-1] == whole[-1]
+
+
 def test_the_embed_example_gives_the_same_result_when_run_again(tmp_path: Path) -> None:
     whole = run("embed.py", tmp_path / "root")
     assert whole[0].startswith("from nothing")

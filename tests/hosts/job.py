@@ -7,7 +7,7 @@ import signal
 import sys
 from pathlib import Path
 
-from quiesce.demo.frozenlake_env import gym_servers
+from tests.assembled.frozenlake_env import gym_servers
 from tests.hosts.network import DIES_WITH_US, Network
 from tests.kills.lost import processes
 from tests.kills.lost.drill import ForkServer, PacedJob

@@ -10,63 +10,30 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.demo.sabotage import KINDS
-from tests.integration.demo_command import LIMIT_S, demo
+from quiesce.cli import main
+from quiesce.demo.trainer import JOB_FOLDER
+from tests.assembled.drill import drill
+from tests.assembled.options import Options
+
+LIMIT_S = 300
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(LIMIT_S)]
 
 
-def cli(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "quiesce.cli", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-
-
-def assert_whole(ran: subprocess.CompletedProcess[str], folder: Path, crashes: int) -> None:
+def test_the_demo_continues_its_rollouts_on_other_numbers_of_servers(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "quiesce.demo", "--folder", str(tmp_path)]
+    command += ["--policy", "scripted", "--data-plane", "memory", "--rollouts", "8", "--verbose"]
+    command += ["--servers", "2x2", "--restore-onto", "1x1"]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert "every invariant holds" in ran.stdout
-    assert ran.stdout.count("SIGKILL") == crashes
-    assert re.search(r"continues at turn \d+|continues after call-\d+", ran.stdout)
-    snapshots = sorted((folder / "snapshots").glob("snapshot_*"))
-    assert snapshots
-    for snapshot in snapshots:
-        verified = cli("verify", str(snapshot))
-        assert verified.returncode == 0, verified.stderr
-    assert not list((folder / "snapshots").glob("tmp_*"))
+    first, second = map(int, re.findall(r"SIGKILL to (\d+) processes", ran.stdout))
+    assert first == second + 2
+    assert ran.stdout.count("continues at turn") == 2 * 8
+    [costs] = re.findall(r"cost (\d+) turns?\..* cost (\d+)", ran.stdout)
+    assert int(costs[0]) <= 2 * 8 < int(costs[1])
+    assert main(["verify", str(tmp_path / JOB_FOLDER)]) == 0
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(LIMIT_S)
-@pytest.mark.sampled(2, among="whole demos")
-def test_the_demo_restores_onto_a_different_number_of_servers_and_back(tmp_path: Path) -> None:
-    several = ("--servers", "2x3", "--restore-onto", "1x2x2", "--rollouts", "8")
-    ran = demo(tmp_path, "--data-plane", "memory", *several)
-    assert_whole(ran, tmp_path, 2)
-    assert "are now agent, policy/0, policy/1, tools/0, tools/1.\n" in ran.stdout
-    assert "are now agent/0, agent/1, policy, tools/0, tools/1, tools/2.\n" in ran.stdout
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(LIMIT_S)
-@pytest.mark.sampled(2, among="whole demos")
-def test_rewind_restores_an_earlier_snapshot_after_the_second_kill(tmp_path: Path) -> None:
-    ran = demo(tmp_path, "--data-plane", "memory", "--rewind", "--verbose")
-    assert_whole(ran, tmp_path, 2)
-    (went,) = re.findall(r"Going back on purpose from (\S+) to (\S+)\.", ran.stdout)
-    assert f"restored {went[1]} in" in ran.stdout
-    assert "Rows of each rollout" in ran.stdout
-    listed = cli("list", str(tmp_path / "snapshots"))
-    assert f"left by going back to {went[1]}" in listed.stdout
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(LIMIT_S)
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("kind", KINDS)
-def test_every_kind_of_sabotage_is_detected_and_reported(kind: str, tmp_path: Path) -> None:
-    ran = demo(
-        tmp_path,
-        *("--data-plane", "memory", "--rollouts", "8", "--delay-s", "0.1"),
-        *("--interval-s", "0.5", "--crashes", "1" if kind == "flip_bit" else "0"),
-        *("--sabotage", kind),
-    )
-    assert ran.returncode == 1, ran.stdout + ran.stderr
-    for word in KINDS[kind].words:
-        assert word in ran.stdout, ran.stdout
+def test_assembled_servers_restore_onto_other_numbers_and_back(tmp_path: Path) -> None:
+    """The audit also fails if two starts in a row have saved the same servers."""
+    done = drill(tmp_path, Options(rollouts=8, servers="2x3", restore_onto="1x2x2"))
+    assert done.figures.turns_redone < done.figures.turns_redone_from_prompt

@@ -16,8 +16,8 @@ import pytest
 from quiesce.cli import main
 from quiesce.cli.demo import MODULES
 from quiesce.demo import llm
+from quiesce.demo.lake import MOVES, SCHEMA, SYSTEM
 from quiesce.demo.options import DEFAULT_LLM
-from quiesce.demo.servers import MOVES, SCHEMA, SYSTEM
 from tests.jobs.model_drill import drill
 
 LACKING = [name for name in MODULES["llm"] if find_spec(name) is None]

@@ -13,14 +13,15 @@ from typing import Any
 
 import httpx
 
-from quiesce.demo.events import LogTail
-from quiesce.demo.processes import ProcessGroup, free_ports
-from quiesce.demo.trainer import Anchors
+from quiesce.demo.processes import free_ports
 from quiesce.monitoring.history import HISTORY
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import verify_snapshot
+from tests.assembled.events import LogTail
+from tests.assembled.trainer import Anchors
 from tests.harness.job import result_of
+from tests.kills.forkserver import ForkingGroup
 from tests.kills.places import Places
 from tests.kills.processes import GROUP, SERVERS, TOKEN, JobFolder
 
@@ -46,7 +47,7 @@ class SubprocessJob:
         said = {"ports": ports, "engine": self.folder.engine}
         (path / "job.json").write_text(json.dumps(said), encoding="utf-8")
         self.places = {name: Places(path, name) for name in ("trainer", *SERVERS)}
-        self.processes = ProcessGroup(path / "logs")
+        self.processes = ForkingGroup(path / "logs")
         self._forkserver = self.processes.start_forkserver(
             self.MODULE, (), env={}, python=sys.executable
         )

@@ -14,12 +14,12 @@ from typing import Any
 
 import ray
 
-from quiesce.demo.spec import write_atomically
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.client.actor import start_actor
 from quiesce.participants.transfer_queue.cluster import connect, start
 from quiesce.participants.transfer_queue.participant import TransferQueue
 from quiesce.participants.transfer_queue.plane import TransferQueuePlane
+from tests.assembled.spec import write_atomically
 from tests.kills import processes
 from tests.kills.places import Places
 from tests.kills.processes import TOKEN, JobFolder

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.demo.processes import marked_pids
-from quiesce.demo.spec import write_atomically
 from quiesce.fsm.ports.participant import Attempt, Participant, Restore
 from quiesce.storage.disk import durable
+from tests.assembled.spec import write_atomically
 
 
 class Places:

@@ -2,7 +2,7 @@
 
 Rollouts have a few turns, and new ones keep starting until the test stops them.
 
-A fork server (quiesce.demo.forkserver) imports this module once, and each forked process calls
+A fork server (tests.kills.forkserver) imports this module once, and each forked process calls
 `main([name, job])`.
 """
 
@@ -17,8 +17,6 @@ from typing import Any
 from attrs import frozen
 
 from quiesce import Anchor, Config, Engine, FolderStore, Participant
-from quiesce.demo.spec import write_atomically
-from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.participant import Controller
@@ -37,6 +35,8 @@ from quiesce.servers.policy.server import PolicyServer
 from quiesce.servers.policy.sink import HttpSink, receiving
 from quiesce.servers.resource.server import ResourceServer
 from quiesce.servers.serve import serve
+from tests.assembled.spec import write_atomically
+from tests.assembled.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from tests.gym_world import Counter
 from tests.harness.job import play
 from tests.harness.model import MockModel

@@ -22,9 +22,9 @@ def main(arguments):
 FORKS = """
 import signal, sys
 from pathlib import Path
-from quiesce.demo.processes import ProcessGroup
+from tests.kills.forkserver import ForkingGroup
 
-group = ProcessGroup(Path("logs"))
+group = ForkingGroup(Path("logs"))
 forkserver = group.start_forkserver("sleeper", (), env={}, python=sys.executable)
 group.fork("one", forkserver, env={})
 signal.pause()

@@ -15,7 +15,7 @@ HEAD = [
 def line_of(drill: Any) -> list[str]:
     options, figures = drill.options, drill.figures
     numbers = (
-        len(drill.progress.crashes), figures.rollouts, figures.turns_finished,
+        options.crashes, figures.rollouts, figures.turns_finished,
         figures.turns_redone, figures.turns_redone_from_prompt,
     )  # fmt: skip
     name = options.env.partition(":")[2]

@@ -17,8 +17,8 @@ import pytest
 
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
-from quiesce.demo.options import Options
-from tests.drill import Drill, drill
+from tests.assembled.drill import Drill, drill
+from tests.assembled.options import Options
 from tests.nemo_gym.conftest import DRILL, GYM_PYTHON, line_of
 
 LIMIT_S = 900.0  # This limit only catches hangs.
@@ -38,8 +38,8 @@ def played(tmp_path: Path, record_property: Callable[[str, object], None]) -> Pl
     def play(name: str, **options: Any) -> Drill:
         chosen: dict[str, Any] = {
             "env": f"nemo-gym:{name}", "gym_python": os.environ[GYM_PYTHON], "crashes": CRASHES,
-            "policy": "scripted", "data_plane": "memory", "rollouts": ROLLOUTS,
-            "concurrency": ROLLOUTS, "interval_s": 1.0, "deadline_s": LIMIT_S, "plain": True,
+            "data_plane": "memory", "rollouts": ROLLOUTS,
+            "concurrency": ROLLOUTS, "interval_s": 1.0, "deadline_s": LIMIT_S,
         }  # fmt: skip
         done = drill(tmp_path, Options(**(chosen | options)))
         record_property(DRILL, line_of(done))

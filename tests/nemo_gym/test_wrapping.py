@@ -28,13 +28,13 @@ from resources_servers.example_session_state_mgmt.app import StatefulCounterReso
 from resources_servers.workplace_assistant import app as workplace
 from responses_api_models.openai_model.app import SimpleModelServer
 
-from quiesce.demo.nemo.env import STOCK
 from quiesce.demo.processes import free_ports
 from quiesce.integrations.nemo_gym import checkpointed_nemo_server, wrapping
 from quiesce.integrations.nemo_gym.sessions import Dictionaries
 from quiesce.integrations.nemo_gym.wrapping import CAPTURE, ROOT, TOKEN
 from quiesce.participants.gym.protocol import wire
 from quiesce.servers.http import limits
+from tests.assembled.nemo_env import STOCK
 from tests.gym_world import drain, fence, prepare, send
 
 MARKS = {wire.ROLLOUT: "p0_g0", wire.RUN: "1.0", wire.LINEAGE: "0"}
@@ -217,7 +217,8 @@ def test_a_running_server_limits_the_number_of_request_headers(tmp_path: Path) -
     tools = {"resources_servers": {"mine": {"entrypoint": "app.py", "domain": "agent", **address}}}
     whole = {"head_server": address, "dry_run": False, "tools": tools}
     told = {"NEMO_GYM_CONFIG_DICT": json.dumps(whole), "NEMO_GYM_CONFIG_PATH": "tools"}
-    command = [sys.executable, "-m", "quiesce.demo.nemo.server", STOCK["counter"].server]
+    told["PYTHONPATH"] = str(Path(__file__).parents[2])
+    command = [sys.executable, "-m", "tests.assembled.nemo_server", STOCK["counter"].server]
     with subprocess.Popen(command, env=os.environ | told, cwd=tmp_path) as server:
         try:
             while server.poll() is None and not listens(port):

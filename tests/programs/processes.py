@@ -1,6 +1,6 @@
 """The processes of a job of one rollout: a program server, a policy server and a trainer.
 
-A fork server (quiesce.demo.forkserver) imports this module once, and each forked process calls
+A fork server (tests.kills.forkserver) imports this module once, and each forked process calls
 `main([name, job])`. The environment variable SETUP holds a `Setup` as JSON.
 """
 
@@ -12,7 +12,6 @@ import os
 from typing import Any, TypedDict
 
 from quiesce import AsyncBarrier, Config, Engine, FolderStore, controller
-from quiesce.demo.spec import write_atomically
 from quiesce.gym import (
     Finished,
     Gym,
@@ -25,6 +24,7 @@ from quiesce.gym import (
     serve,
 )
 from quiesce.participants.data_plane.plane import CAPTURE
+from tests.assembled.spec import write_atomically
 from tests.kills.job import LOOK_EVERY_S
 from tests.kills.processes import TOKEN, JobFolder, begin
 from tests.programs import harnesses

@@ -25,11 +25,11 @@ from pathlib import Path
 from attrs import evolve
 
 from quiesce.demo import local_ray
-from quiesce.demo.options import NEMO_GYM, Options
+from tests.assembled.options import NEMO_GYM, Options
 from tests.fresh import PACKAGES, REPOSITORY
 from tests.nemo_gym.conftest import GYM_PYTHON
 from tests.released import GONE, HERE, UNRELEASED, kept, pack, record_jobs, roots, unpack
-from tests.released.demos import OPTIONS, RESTORED, between
+from tests.released.demos import OPTIONS, RESTORED, Between
 from tests.released.image import load_image
 from tests.released.programs import Job, play
 from tests.terminal.containers import private_engines
@@ -50,13 +50,13 @@ def write_demo(earlier: Path, target: Path, scratch: Path) -> None:
     unpack(earlier, demo := scratch / "before")
     (folder := scratch / "now").mkdir()
     shutil.copy(demo / OPTIONS, folder)
-    options = Options(**json.loads((demo / OPTIONS).read_text()))
+    options = Options.read(demo / OPTIONS)
     if options.env.startswith(NEMO_GYM):
         options = evolve(options, gym_python=os.environ[GYM_PYTHON])
-    between(folder, options).first()
+    Between(options, folder).first()
     copy = folder.with_name("copy")
     shutil.copytree(folder, copy, ignore=shutil.ignore_patterns(*GONE))
-    with (life := between(copy, options)).alive(1):
+    with (life := Between(options, copy)).alive(1):
         (folder / RESTORED).write_text(json.dumps(life.restored()))
     pack(folder, target)
 

@@ -11,7 +11,6 @@ import logging
 import os
 import pkgutil
 import re
-import stat
 import subprocess
 import sys
 import threading
@@ -27,9 +26,6 @@ import uvicorn
 
 import quiesce
 from quiesce.cli import main
-from quiesce.demo.options import Options
-from quiesce.demo.spec import Spec
-from quiesce.demo.supervisor import Supervisor
 from quiesce.gym import (
     AgentServer,
     GymCoordinator,
@@ -247,49 +243,6 @@ def nobody_else() -> Iterator[None]:
     os.umask(before)
 
 
-@pytest.mark.usefixtures("nobody_else")
-def test_the_demo_token_file_is_readable_only_by_its_owner(tmp_path, monkeypatch):
-    """The file is never readable by others. `made` records its mode before the rename."""
-    made = list[int]()
-    replace = type(tmp_path).replace
-
-    def renamed(path: Any, to: Any) -> Any:
-        made.append(stat.S_IMODE(path.stat().st_mode))
-        return replace(path, to)
-
-    monkeypatch.setattr(type(tmp_path), "replace", renamed)
-    spec = demo_spec()
-    for _ in range(2):
-        spec.write(tmp_path / "spec.json")
-        assert stat.S_IMODE((tmp_path / "spec.json").stat().st_mode) == 0o600
-    assert made == [0o600, 0o600]
-    assert Spec.load(tmp_path / "spec.json") == spec
-
-
-def test_a_demos_tools_cannot_join_its_cluster(tmp_path, monkeypatch):
-    """Anyone who has Ray's token can run arbitrary code on every node."""
-    demo = Supervisor(Options(), tmp_path, Any)  # type: ignore[arg-type]
-    given = dict[str, str]()
-
-    def start(name: str, *arguments: str, env: dict[str, str], **more: Any) -> None:
-        given[name] = env["RAY_AUTH_TOKEN"]
-
-    monkeypatch.setattr(demo.mortal, "start", start)
-    try:
-        for name in demo.spec.servers:
-            demo.start_server(name)
-    finally:
-        demo.stop()
-    assert given.pop("policy") == demo._env["RAY_AUTH_TOKEN"]
-    assert given == {"agent": "", "tools": ""}
-
-
-def demo_spec() -> Spec:
-    return Spec(
-        options=Options(), folder="f", ray_folder="r", token=SECRET, run_token=SECRET, ports={}
-    )
-
-
 def with_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in OURS:
         monkeypatch.setenv(name, SECRET)
@@ -412,4 +365,4 @@ def test_reprs_do_not_contain_secrets():
         assert SECRET not in shown, name
     settings = NemoSettings(Path("root"), SECRET, SECRET, f"http://{SECRET}@host")
     assert "http://***@host" in repr(settings)
-    assert SECRET not in f"{settings!r} {demo_spec()!r}"
+    assert SECRET not in repr(settings)

@@ -331,13 +331,13 @@ def test_the_demo_escapes_control_characters_and_ignores_markup(
     from quiesce.cli import demo
     from quiesce.demo import processes, supervisor
 
-    def run_(self: supervisor.Supervisor) -> None:
-        self.display.show([{"event": "note", "text": f"[red] :bug: {text}"}])
-        raise supervisor.DemoFailed(f"the trainer ended with code 1:\n{text}")
+    def run_(self: supervisor.Demo) -> None:
+        self._say(f"[red] :bug: {text}")
+        raise processes.DemoFailed(f"the trainer ended with code 1:\n{text}")
 
     monkeypatch.setattr(demo, "_missing", lambda _: [])
     monkeypatch.setattr(processes, "raise_on_first_signal", lambda: None)
-    monkeypatch.setattr(supervisor.Supervisor, "run", run_)
+    monkeypatch.setattr(supervisor.Demo, "run", run_)
     out, _ = run(["demo", "--plain", "--folder", str(tmp_path / "demo")], capsys)
     assert out.startswith("[red] :bug: ")
     assert "\nthe trainer ended with code 1:\n" in out

@@ -20,12 +20,12 @@ from attrs import evolve
 
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
-from quiesce.demo.options import GENERATIONS, Options
-from quiesce.demo.supervisor import Supervisor
 from quiesce.query.saved import _training_rows
 from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
-from tests.drill import drill
+from tests.assembled.drill import drill
+from tests.assembled.options import GENERATIONS, Options
+from tests.assembled.supervisor import Supervisor
 from tests.model_servers.servers import Servers, chosen
 from tests.nemo_gym.conftest import GYM_PYTHON
 
@@ -47,7 +47,7 @@ def vllm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 
 class OnVllm(Supervisor):
-    """The demo's supervisor, using a model server that is already running."""
+    """The job's supervisor, using a model server that is already running."""
 
     def __init__(self, *given: Any, port: int) -> None:
         super().__init__(*given)
@@ -58,11 +58,11 @@ class OnVllm(Supervisor):
 
 
 def trained_on(env: str, vllm: int, folder: Path) -> list[dict[str, Any]]:
-    """Run the demo, killing everything but vLLM once. Return the last group's training rows, which
+    """Run the job, killing everything but vLLM once. Return the last group's training rows, which
     have the token ids and logprobs of each turn before and after the kill."""
     options = Options(
-        env=env, gym_python=os.environ[GYM_PYTHON], policy="scripted", data_plane="memory",
-        rollouts=8, crashes=1, interval_s=1.0, plain=True, deadline_s=LIMIT_S,
+        env=env, gym_python=os.environ[GYM_PYTHON], data_plane="memory",
+        rollouts=8, crashes=1, interval_s=1.0, deadline_s=LIMIT_S,
     )  # fmt: skip
     done = drill(folder, options, partial(OnVllm, port=vllm))
     assert done.figures.turns_redone < done.figures.turns_redone_from_prompt

@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Any
 
 from quiesce.checks.differences import difference
-from quiesce.demo import audit
+from tests.assembled import audit
 from tests.crashes.parity.done import Done, Restart
 from tests.crashes.parity.played import Call
 from tests.harness.processes import LATENCY_S
@@ -28,7 +28,7 @@ def differences(whole: Done, again: Done) -> list[str]:
 
 
 def _audited(found: Mapping[str, Any]) -> list[str]:
-    """Run the audit that the demo runs at its end."""
+    """Run the audit of tests.assembled."""
     ends = [audit.Finish(**finish) for finish in found["finished"]]
     return [
         *audit.rollouts(found["drawn"], ends, found["dropped"]),

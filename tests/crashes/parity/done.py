@@ -10,13 +10,13 @@ from typing import Any, Literal
 
 from attrs import frozen
 
-from quiesce.demo import trainer as evidence
 from quiesce.participants.controller import bookkeeping
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.query.inspection import verify
 from quiesce.storage.folder.reader import read_manifest, verify_snapshot
 from quiesce.storage.parts.part import SavedFolder
+from tests.assembled import trainer as evidence
 from tests.crashes.parity.job import LearningJob, Plan
 from tests.crashes.parity.played import Call
 
@@ -47,7 +47,7 @@ class Done:
         rows: The rows that were trained on, by rollout.
         steps: The number and resulting weight fingerprint of each step that was kept.
         undone: The same for each step that a restore rolled back.
-        found: The input for the demo's audit.
+        found: The input for the audit.
     """
 
     plan: Plan

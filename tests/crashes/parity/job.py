@@ -10,9 +10,9 @@ from typing import Any
 from attrs import frozen
 
 from quiesce import Config
-from quiesce.demo.trainer import Anchors
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
+from tests.assembled.trainer import Anchors
 from tests.crashes.parity.played import Models, play, tools
 from tests.gym_world import TOKEN
 from tests.harness.job import CONFIG, InProcessJob, InProcessTrainer, Servers, agent_server

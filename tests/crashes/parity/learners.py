@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from quiesce import Anchor, Restored
-from quiesce.demo.trainer import BOOTSTRAP, TrainPump, learn
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.steps import StepRollouts
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.barrier import AsyncBarrier
+from tests.assembled.trainer import BOOTSTRAP, TrainPump, learn
 from tests.crashes.parity.job import Learner, LearningJob, Plan
 from tests.harness.job import Actors, InProcessJob
 from tests.harness.processes import Process

@@ -18,12 +18,12 @@ from starlette.routing import Route
 
 from quiesce import Anchor
 from quiesce.demo.scripted import Scripted, completion, generation_after
-from quiesce.demo.trainer import BOOTSTRAP
 from quiesce.participants.controller.dispatch import ChangeNotifier
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.servers.policy.capture import POLICY_VERSION
 from quiesce.servers.resource.server import ResourceServer
+from tests.assembled.trainer import BOOTSTRAP
 from tests.gym_world import Counter
 
 MAX_TURNS = 5
@@ -128,7 +128,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient, at: str = "") -> d
         if not move["more"]:
             break
     verdict = await _post(http, f"http://judge{at}/verify", {"history": seen})
-    # `turns` and `token` are for the audit of the demo.
+    # `turns` and `token` are for the audit.
     return {"reward": verdict["reward"], "history": seen, "turns": len(seen), "token": ""}
 
 

@@ -8,8 +8,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from quiesce.demo.trainer import Anchors
 from quiesce.models.apis.api import Generation
+from tests.assembled.trainer import Anchors
 from tests.kills.lost.processes import GROUP, PROMPTS, TURNS, Folder
 
 ROLLOUTS = [f"p{prompt}_g{number}" for prompt in range(PROMPTS) for number in range(GROUP)]

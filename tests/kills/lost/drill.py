@@ -18,10 +18,11 @@ from pathlib import Path
 from attrs import frozen
 
 from quiesce import cli
-from quiesce.demo.frozenlake_env import gym_servers
-from quiesce.demo.processes import ProcessGroup, free_ports
-from quiesce.demo.spec import write_atomically
+from quiesce.demo.processes import free_ports
 from quiesce.storage.folder.maintenance import read_catalog
+from tests.assembled.frozenlake_env import gym_servers
+from tests.assembled.spec import write_atomically
+from tests.kills.forkserver import ForkingGroup
 from tests.kills.lost import audit, processes
 from tests.kills.lost.processes import FIRST, GROUP, LOOK_EVERY_S, TURNS, Folder
 from tests.kills.places import Places
@@ -100,7 +101,7 @@ class Cost:
 @contextlib.contextmanager
 def forkserver(logs: Path, module: str = processes.__name__) -> Iterator[ForkServer]:
     """Start a fork server that any number of drills can share."""
-    group = ProcessGroup(logs)
+    group = ForkingGroup(logs)
     try:
         yield group.start_forkserver(module, IMPORTED, env={}, python=sys.executable)
     finally:
@@ -112,7 +113,7 @@ class PacedJob:
 
     def __init__(self, path: Path, **settings: object) -> None:
         (path / "job.json").write_text(json.dumps(settings), encoding="utf-8")
-        self.folder, self.processes = Folder.read(path), ProcessGroup(path / "logs")
+        self.folder, self.processes = Folder.read(path), ForkingGroup(path / "logs")
 
     def start(self, *names: str) -> None:
         raise NotImplementedError

@@ -26,11 +26,7 @@ from starlette.routing import Route
 
 from quiesce import Config, Engine, FolderStore, Participant, Saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
-from quiesce.demo.events import EventLog, LogTail
-from quiesce.demo.frozenlake_env import KINDS
 from quiesce.demo.scripted import completion
-from quiesce.demo.spec import write_atomically
-from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from quiesce.gym import (
     AgentServer,
     Gym,
@@ -52,6 +48,10 @@ from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
+from tests.assembled.events import EventLog, LogTail
+from tests.assembled.frozenlake_env import KINDS
+from tests.assembled.spec import write_atomically
+from tests.assembled.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from tests.gym_world import Counter
 from tests.harness.job import ask
 from tests.kills.places import Places

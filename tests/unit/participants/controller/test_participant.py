@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import (
     Aborted,
@@ -28,6 +27,7 @@ from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
+from tests.assembled.trainer import BOOTSTRAP, Anchors, TrainPump
 from tests.controller_support import (
     play,
     send_all,

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce.demo.trainer import Anchors, TrainPump, advantages
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
 from quiesce.participants.controller.delivery import LOST
 from quiesce.participants.controller.dispatch import NO_ANSWER
@@ -21,6 +20,7 @@ from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
+from tests.assembled.trainer import Anchors, TrainPump, advantages
 from tests.controller_support import ControllerHarness, answer_oddly, restore, settle, until, world
 from tests.unit.participants.controller.support import rollout_pump
 

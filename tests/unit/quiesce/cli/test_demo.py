@@ -10,7 +10,6 @@ from attrs import fields
 
 from quiesce.cli import demo, main
 from quiesce.demo.options import Options
-from quiesce.sandboxes.backends import bubblewrap
 from tests.fresh import REPOSITORY
 
 Output = pytest.CaptureFixture[str]
@@ -53,39 +52,15 @@ def test_the_flags_of_make_demo_never_fall_back(absent: str, capsys: Output) -> 
     assert f"needs {absent}. Run: " in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("flags", ["--policy llm --data-plane transfer_queue", ""])
-def test_coding_agents_get_the_scripted_policy(
-    flags: str, capsys: Output, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(bubblewrap, "find", lambda: "bwrap")
-    options = started(f"{flags} --env programs", "xllamacpp")
-    assert options == Options(env="programs", policy="scripted", rollouts=8)
-    notice = capsys.readouterr().err
-    assert ("uses --policy scripted" in notice) == bool(flags)
-    assert "xllamacpp" not in notice
-
-
 def test_a_chosen_model_is_never_ignored() -> None:
     assert started("--llm my/model") == Options(llm="my/model")
     assert started("--llm my/model", "xllamacpp") is None
     assert started("--llm my/model --policy scripted") is None
 
 
-def test_without_bubblewrap_one_line_names_the_package_to_install(
-    tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path))
-    assert started("--policy llm --env programs") is None
-    [line] = capsys.readouterr().err.splitlines()
-    assert "install the package bubblewrap" in line
-
-
-@pytest.mark.parametrize("flag", ["--folder", "--gym-python"])
-def test_a_wrong_path_is_refused_before_the_start(
-    flag: str, tmp_path: Path, capsys: Output
-) -> None:
+def test_a_wrong_path_is_refused_before_the_start(tmp_path: Path, capsys: Output) -> None:
     (tmp_path / "notes").touch()
-    assert started(f"{flag} {tmp_path}/notes") is None
+    assert started(f"--folder {tmp_path}/notes") is None
     assert "notes is not a" in capsys.readouterr().err
 
 

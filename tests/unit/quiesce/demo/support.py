@@ -1,27 +1,16 @@
-"""Builds the sessions that the demo audits."""
+"""Plays the demo's agent on in-process apps, without quiesce."""
 
 from __future__ import annotations
 
-from quiesce.demo.events import Effect
+from typing import Any
+
+import httpx
+
+from quiesce.demo.lake import ROLLOUT_HEADER, Lake, play
 
 
-def session(
-    rollout: str, turns: int, run: str = "1.0", after: Effect | None = None
-) -> list[Effect]:
-    """Return a seed effect and its steps up to `turns`, or only the steps that follow `after`."""
-    log: list[Effect] = []
-    last = after
-    for turn in range(last.turn + 1 if last else 0, turns + 1):
-        effect = Effect(
-            kind="step" if turn else "seed",
-            rollout=rollout,
-            run=run,
-            lineage="0",
-            request=f"{rollout}-{run}-{turn}",
-            turn=turn,
-            parent=last.token if last else "",
-            token=f"{rollout}/{run}/{turn}",
-        )
-        log.append(effect)
-        last = effect
-    return log
+async def played(model: Any, task: dict[str, Any], lake: Lake | None = None) -> dict[str, Any]:
+    apps = {"policy": model, "tools": (lake or Lake()).app}
+    mounts = {f"all://{host}": httpx.ASGITransport(app) for host, app in apps.items()}
+    async with httpx.AsyncClient(mounts=mounts, headers={ROLLOUT_HEADER: "p0_g0"}) as http:
+        return await play(task, http)

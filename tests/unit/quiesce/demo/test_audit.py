@@ -1,183 +1,70 @@
-"""The audit reports each broken invariant in a sentence, and reports nothing for a good run."""
+"""The audit passes the samples of an undisturbed run, and names each rollout that differs."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
+import httpx
 import pytest
-from attrs import evolve
 
-from quiesce.demo.audit import Evidence, Figures, Finish, audit
-from tests.unit.quiesce.demo.support import session
+pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
+from quiesce.demo.audit import ModelLog, audit
+from quiesce.demo.lake import Lake
+from quiesce.demo.options import GROUP_SIZE, Options
+from quiesce.demo.scripted import Scripted
+from tests.unit.quiesce.demo.support import played
 
-def good() -> Evidence:
-    """Evidence of two rollouts. A crash took p0_g1 from turn 9 back to 6, and p0_g0 was done."""
-    first = session("p0_g0", 12)
-    lost = session("p0_g1", 9)
-    again = session("p0_g1", 14, run="2.1", after=lost[6])
-    return Evidence(
-        drawn=("p0_g0", "p0_g1"),
-        finished=(Finish("p0_g0", 12, first[-1].token), Finish("p0_g1", 14, again[-1].token)),
-        rows=("p0_g1",),
-        trained={1: ("p0_g0",)},
-        effects=(*first, *lost, *again),
-        folders=("snapshot_1", "incarnations"),
-        capture=("p0_g1/call-1",),
-        capture_named=("p0_g1/call-1", "p0_g1/call-2"),
-    )
+TASKS = Options(rollouts=8, turns=4).tasks
 
 
-def problems(**changes: Any) -> list[str]:
-    return list(audit(evolve(good(), **changes)).problems)
+async def samples_and_log(lake: Lake) -> tuple[list[dict[str, Any]], ModelLog]:
+    transport = httpx.ASGITransport(Scripted().app)
+    samples = []
+    async with httpx.AsyncClient(transport=transport, base_url="http://model") as model:
+        log = ModelLog(model)
+        for number in range(8):
+            group, generation = divmod(number, GROUP_SIZE)
+            result = await played(log.app, {**TASKS[group], "generation": generation}, lake)
+            replies = [call.reply["choices"][0] for call in log.calls if call.sample == number]
+            token_ids = [token for reply in replies for token in reply["token_ids"]]
+            samples.append({"number": number, "result": result, "token_ids": token_ids})
+    return samples, log
 
 
-def test_a_good_run_has_no_problem_and_counts_what_a_crash_cost() -> None:
-    result = audit(good())
-    assert result.problems == ()
-    assert result.figures == Figures(
-        rollouts=2,
-        turns_finished=26,
-        turns_redone=3,  # Turns 7 to 9 were lost in the crash.
-        turns_redone_from_prompt=9,  # This adds turns 1 to 6, which the restore preserved.
-        effects_applied=29,
-        effects_surviving=26,
-    )
-
-
-def test_empty_evidence_has_no_problems() -> None:
-    empty = Evidence(drawn=(), finished=(), rows=(), trained={}, effects=(), folders=())
-    assert audit(empty).problems == ()
-    assert audit(empty).figures == Figures()
-
-
-def test_a_rollout_that_started_over_counts_all_earlier_turns_as_redone() -> None:
-    lost, again = session("p0_g0", 5), session("p0_g0", 12, run="2.1")
-    evidence = Evidence(
-        drawn=("p0_g0",),
-        finished=(Finish("p0_g0", 12, again[-1].token),),
-        rows=("p0_g0",),
-        trained={},
-        effects=(*lost, *again),
-        folders=(),
-    )
-    result = audit(evidence)
-    assert result.problems == ()
-    assert (result.figures.turns_redone, result.figures.turns_redone_from_prompt) == (5, 5)
-
-
-def test_a_lost_rollout_is_reported() -> None:
-    assert problems(drawn=("p0_g0", "p0_g1", "p1_g0")) == [
-        "rollout p1_g0 is lost: drawn, never finished"
-    ]
-    assert problems(drawn=("p0_g0", "p0_g1", "p1_g0"), dropped=("p1_g0",)) == []
-
-
-def test_a_duplicated_rollout_is_reported() -> None:
-    finished = good().finished
-    assert problems(finished=(*finished, finished[0])) == [
-        "rollout p0_g0 is doubled: it ended 2 times"
-    ]
-    assert "rollout p0_g0 was drawn 2 times" in problems(drawn=("p0_g0", "p0_g0", "p0_g1"))
-    assert problems(dropped=("p0_g0",)) == ["rollout p0_g0 is doubled: it ended 2 times"]
-
-
-def test_a_finished_rollout_that_was_never_drawn_is_reported() -> None:
-    assert problems(drawn=("p0_g0",)) == ["rollout p0_g1 finished, but was never drawn"]
-
-
-def test_a_missing_row_is_reported() -> None:
-    assert problems(rows=()) == ["training row p0_g1 is missing: its rollout finished"]
-    assert problems(trained={}) == ["training row p0_g0 is missing: its rollout finished"]
-
-
-def test_a_duplicated_row_is_reported() -> None:
-    assert problems(rows=("p0_g0", "p0_g1")) == [
-        "training row p0_g0 is doubled: in the data plane and in train step 1"
-    ]
-    assert problems(trained={1: ("p0_g0",), 2: ("p0_g0",)}) == [
-        "training row p0_g0 is doubled: in train step 1 and in train step 2"
-    ]
-
-
-def test_stray_rows_are_reported() -> None:
-    assert problems(rows=("p0_g1", "p9_g9")) == [
-        "training row p9_g9 is a stray: no ledger names it"
-    ]
-    assert problems(capture=("p9_g9/call-1",)) == [
-        "capture row p9_g9/call-1 is a stray: no journal and no ledger names it"
-    ]
-
-
-def test_a_tool_call_applied_twice_is_reported() -> None:
-    log = session("p0_g0", 12)
-    twice = evolve(log[-1], turn=13, parent=log[-1].token, token="twice")
-    found = problems(
-        effects=(*log, twice, *good().effects[13:]),
-        finished=(Finish("p0_g0", 12, "twice"), good().finished[1]),
-    )
-    assert found == [
-        "rollout p0_g0: call p0_g0-1.0-12 was applied 2 times",
-        "rollout p0_g0: 13 tool effects survive for 12 turns",
-    ]
-
-
-def test_a_tool_call_that_was_never_applied_is_reported() -> None:
-    log = [effect for effect in good().effects if effect.token != "p0_g0/1.0/5"]
-    assert problems(effects=tuple(log)) == [
-        "rollout p0_g0: token 'p0_g0/1.0/5' is not in the effect log"
-    ]
-    assert problems(finished=(Finish("p0_g0", 12, ""), good().finished[1])) == [
-        "rollout p0_g0: its final token is not in the effect log"
-    ]
-
-
-def test_a_history_that_skips_a_turn_or_mixes_rollouts_is_reported() -> None:
-    log = list(good().effects)
-    log[6] = evolve(log[6], parent=log[4].token)
-    assert problems(effects=tuple(log)) == [
-        "rollout p0_g0: 11 tool effects survive for 12 turns",
-        f"rollout p0_g0: its turns are not in order: {[0, 1, 2, 3, 4, *range(6, 13)]}",
-    ]
-    log = list(good().effects)
-    log[3] = evolve(log[3], rollout="p7_g7")
-    assert problems(effects=tuple(log)) == [
-        "rollout p0_g0: its history contains an effect of p7_g7"
-    ]
-
-
-def test_a_history_without_its_seed_is_reported() -> None:
-    log = list(good().effects)
-    log[1] = evolve(log[1], parent="")
-    assert problems(effects=tuple(log)) == [
-        "rollout p0_g0: its history begins with turn 1, not with a seed"
-    ]
-
-
-def test_a_cycle_in_the_effect_log_is_reported_without_hanging() -> None:
-    log = list(good().effects)
-    log[0] = evolve(log[0], parent=log[12].token)
-    assert any("p0_g0" in problem for problem in problems(effects=tuple(log)))
+async def test_undisturbed_samples_pass() -> None:
+    samples, log = await samples_and_log(Lake())
+    assert len(log.calls) == len(log.newest) == 8 * 4
+    assert await audit(TASKS, samples, log) == []
 
 
 @pytest.mark.parametrize(
-    ("name", "words"),
-    [("tmp_2_ab", "was left unpublished"), ("trash_2_ab", "is trash left behind")],
+    ("damage", "words"),
+    [
+        (lambda samples: samples.pop(5), "0 times"),
+        (lambda samples: samples.append(samples[5]), "2 times"),
+        (lambda samples: samples[5]["token_ids"].pop(), "token_ids"),
+        (lambda samples: samples[5]["result"].update(reward=2.0), "reward"),
+    ],
 )
-def test_leftover_temporary_and_trash_folders_are_reported(name: str, words: str) -> None:
-    assert problems(folders=("snapshot_1", name)) == [f"folder {name} {words}"]
+async def test_a_lost_doubled_or_wrong_sample_is_named(damage: Callable, words: str) -> None:
+    samples, log = await samples_and_log(Lake())
+    damage(samples)
+    [problem] = await audit(TASKS, samples, log)
+    assert problem.startswith("Rollout 5 ")
+    assert words in problem
 
 
-def test_a_demo_that_should_go_back_must_abandon_a_snapshot() -> None:
-    assert audit(evolve(good(), left_behind=("snapshot_000001-000004",))).problems == ()
-    assert audit(evolve(good(), left_behind=())).problems == (
-        "no snapshot was left behind: the demo did not go back on purpose",
-    )
+async def test_a_tool_call_that_was_applied_twice_is_found() -> None:
+    class Doubling(Lake):
+        has_doubled = False
 
+        def apply(self, operation: str, *request: Any) -> dict[str, Any]:
+            if operation == "step" and not self.has_doubled:
+                self.has_doubled = True
+                super().apply(operation, *request)
+            return super().apply(operation, *request)
 
-def test_a_demo_that_should_rescale_must_change_its_servers_at_each_start() -> None:
-    few, more = ("agent", "tools"), ("agent", "tools/0", "tools/1")
-    assert audit(evolve(good(), saved_by=(few, more, few))).problems == ()
-    assert audit(evolve(good(), saved_by=(few, more, more))).problems == (
-        "start 3 used the same Gym servers as the previous start: agent, tools/0, tools/1",
-    )
+    [problem] = await audit(TASKS, *await samples_and_log(Doubling()))
+    assert problem.startswith("Rollout 0 ")

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import io
 from pathlib import Path
 
 import pytest
 
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
-from rich.console import Console
-
 from quiesce.demo import local_ray
-from quiesce.demo.events import Progress
 from quiesce.demo.options import Options
-from quiesce.demo.report import Display
-from quiesce.demo.supervisor import RAY_ATTEMPTS, DemoFailed, Supervisor
+from quiesce.demo.processes import DemoFailed
+from quiesce.demo.supervisor import RAY_ATTEMPTS, Demo
 
 pytestmark = pytest.mark.slow
 
@@ -25,13 +21,11 @@ def test_a_failed_start_is_retried_and_reported_without_a_traceback(
 ) -> None:
     (tmp_path / "ray.py").write_text("raise Exception('The node timed out during startup.')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    demo = Supervisor(Options(), tmp_path, Display(Progress(), Console(file=io.StringIO())))
-    monkeypatch.setattr(demo, "start_model", lambda: None)
-    monkeypatch.setattr(demo, "start_server", lambda _: None)
+    demo = Demo(Options(policy="scripted"), tmp_path, print)
     with pytest.raises(DemoFailed, match=r"timed out during startup.\n.*--data-plane") as failed:
         demo.run()
     assert "Traceback" not in str(failed.value)
-    assert (demo.places.logs / "trainer.log").read_text().count("Traceback") == RAY_ATTEMPTS
+    assert (tmp_path / "logs" / "trainer.log").read_text().count("Traceback") == RAY_ATTEMPTS
 
 
 def test_ray_does_not_query_a_cloud_metadata_service(

@@ -1,8 +1,7 @@
-"""Stock NeMo Gym servers as an environment of the demo."""
+"""Stock NeMo Gym servers as an environment of the job."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 import sys
 from collections.abc import Callable
@@ -10,14 +9,13 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.demo.envs import Deployment, Env, Start
-from quiesce.demo.options import NEMO_GYM, Options
 from quiesce.participants.gym.protocol.wire import Kind
+from tests.assembled import frozenlake
+from tests.assembled.envs import Deployment, Env, Start
+from tests.assembled.options import NEMO_GYM, Options
 
 SIMPLE = "responses_api_agents.simple_agent.app:SimpleAgent"
 GYMNASIUM = "responses_api_agents.gymnasium_agent.app:GymnasiumAgent"
-# A llama.cpp grammar of the legal blackjack moves. Without it, a small LLM only chats.
-CARD_MOVES = 'root ::= "<action>" ("hit" | "stand") "</action>"'
 MIN_TURNS, MAX_TURNS = 9, 14
 Task = dict[str, Any]
 MODELS = {
@@ -54,8 +52,7 @@ class Stock:
 
 def turns_of(seed: int) -> int:
     """Return a number of turns from MIN_TURNS to MAX_TURNS that depends only on the seed."""
-    digest = hashlib.sha256(f"turns {seed}".encode()).digest()
-    return MIN_TURNS + digest[0] % (MAX_TURNS - MIN_TURNS + 1)
+    return frozenlake.turns_of(seed, MIN_TURNS, MAX_TURNS)
 
 
 def _task(text: str, **more: Any) -> Task:
@@ -122,12 +119,12 @@ STOCK = {
 }  # fmt: skip
 
 
-# -- the demo environment --------------------------------------------------------------------------
+# -- the job environment --------------------------------------------------------------------------
 
 
 @frozen
 class NemoGym(Env):
-    """A demo environment that runs on stock NeMo Gym servers.
+    """A job environment that runs on stock NeMo Gym servers.
 
     Attributes:
         stock: The NeMo Gym environment to play.
@@ -143,9 +140,9 @@ class NemoGym(Env):
 
     @classmethod
     def of(cls, options: Options) -> NemoGym:
-        """Parse --env, which has the form `nemo-gym[:<environment>[+restart_only]]`."""
+        """Parse `options.env`, which has the form `nemo-gym[:<environment>[+restart_only]]`."""
         name, _, more = options.env.removeprefix(NEMO_GYM).removeprefix(":").partition("+")
-        name = name or ("blackjack" if options.policy == "llm" else "workplace")
+        name = name or "workplace"
         python = options.gym_python or sys.executable
         return cls(STOCK[name], bool(more), options.model_server, python)
 
@@ -178,7 +175,7 @@ class NemoGym(Env):
             "QUIESCE_ROOT": str(spec.places.snapshots),
         }
         imported = [path.partition(":")[0] for path in self._classes.values()]
-        return Start("quiesce.demo.nemo.server", [stock, *own], env, self.python, imported)
+        return Start("tests.assembled.nemo_server", [stock, *own], env, self.python, imported)
 
     @property
     def _classes(self) -> dict[Kind, str]:
@@ -203,12 +200,9 @@ class NemoGym(Env):
             case "policy", "openai_model":
                 return {"openai_base_url": url, "openai_api_key": "none", "openai_model": "demo"}
             case "policy", _:
-                # llama.cpp does not return token ids in vLLM's format.
-                llm = spec.options.policy == "llm"
                 return {
                     "base_url": url, "api_key": "none", "model": "demo",
-                    "return_token_id_information": not llm, "uses_reasoning_parser": False,
-                    "extra_body": {"grammar": CARD_MOVES} if llm else None,
+                    "return_token_id_information": True, "uses_reasoning_parser": False,
                 }  # fmt: skip
             case "agent", _:
                 tools = name.replace("agent", "tools")

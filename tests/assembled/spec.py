@@ -1,4 +1,4 @@
-"""The settings that a demo's processes share, in one file that is written before each start."""
+"""The settings that a job's processes share, in one file that is written before each start."""
 
 from __future__ import annotations
 
@@ -10,18 +10,17 @@ from typing import Any
 
 from attrs import field, frozen
 
-from quiesce.demo.envs import Env
-from quiesce.demo.frozenlake_env import FrozenLake
-from quiesce.demo.nemo.env import NemoGym
-from quiesce.demo.options import GENERATIONS, NEMO_GYM, PROGRAMS, DemoPaths, Options
-from quiesce.demo.programs.env import Programs
 from quiesce.participants.gym.protocol.wire import Kind
 from quiesce.util.strict import read, write
+from tests.assembled.envs import Env
+from tests.assembled.frozenlake_env import FrozenLake
+from tests.assembled.nemo_env import NemoGym
+from tests.assembled.options import GENERATIONS, NEMO_GYM, JobPaths, Options
 
 
 @frozen(kw_only=True)
 class Spec:
-    """The settings that all processes of one demo share.
+    """The settings that all processes of one job share.
 
     Attributes:
         token: The token for the control routes.
@@ -39,13 +38,13 @@ class Spec:
     life: int = 0
 
     @property
-    def places(self) -> DemoPaths:
-        """The paths of the demo's files."""
-        return DemoPaths(Path(self.folder))
+    def places(self) -> JobPaths:
+        """The paths of the job's files."""
+        return JobPaths(Path(self.folder))
 
     @property
     def env(self) -> Env:
-        """The demo environment that --env selects."""
+        """The job environment that `options.env` selects."""
         return env_of(self.options)
 
     @property
@@ -69,7 +68,7 @@ class Spec:
 
     @property
     def rollouts(self) -> list[str]:
-        """The ids of all rollouts that the demo plays."""
+        """The ids of all rollouts that the job plays."""
         return [f"p{p}_g{g}" for p in range(self.options.groups) for g in range(GENERATIONS)]
 
     @property
@@ -83,14 +82,12 @@ class Spec:
 
     @classmethod
     def load(cls, path: Path) -> Spec:
-        """Read the demo's settings from a JSON file."""
+        """Read the job's settings from a JSON file."""
         return read(cls, json.loads(path.read_text(encoding="utf-8")), path.name)
 
 
 def env_of(options: Options) -> Env:
-    """Return the demo environment that --env selects."""
-    if options.env == PROGRAMS:
-        return Programs(options)
+    """Return the job environment that `options.env` selects."""
     return NemoGym.of(options) if options.env.startswith(NEMO_GYM) else FrozenLake(options)
 
 

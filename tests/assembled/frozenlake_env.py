@@ -1,4 +1,4 @@
-"""The demo's FrozenLake environment, which runs on quiesce's own servers."""
+"""The job's FrozenLake environment, which runs on quiesce's own servers."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.demo.envs import Env
-from quiesce.demo.frozenlake import turns_of
-from quiesce.demo.options import GENERATIONS, Options
 from quiesce.participants.gym.protocol.wire import Kind
+from tests.assembled.envs import Env
+from tests.assembled.frozenlake import turns_of
+from tests.assembled.options import Options
 
-# The Gym's services, in the order of --servers, and their kinds.
+# The Gym's services, in the order of `Options.servers`, and their kinds.
 KINDS: dict[str, Kind] = {"agent": "agent", "tools": "resource", "policy": "policy"}
 
 
 def gym_servers(counts: str) -> dict[str, Kind]:
-    """Return the kind of each server, by name, for a value of --servers.
+    """Return the kind of each server, by name, for a value of `Options.servers`.
 
     `2x3` and `2x3x1` both mean two agent servers, three tool servers and one policy server. A
     single server is named after its service, and replicas are named `service/N`.
@@ -31,7 +31,7 @@ def gym_servers(counts: str) -> dict[str, Kind]:
 
 @frozen
 class FrozenLake(Env):
-    """The demo environment in which agents play Gymnasium's FrozenLake."""
+    """The job environment in which agents play Gymnasium's FrozenLake."""
 
     options: Options
 
@@ -42,11 +42,8 @@ class FrozenLake(Env):
 
     def prompt(self, seed: int) -> dict[str, Any]:
         """Return the task of the prompt group with this seed."""
-        return {"seed": seed} | ({"turns": self.turns(seed)} if self.options.turns else {})
+        return {"seed": seed}
 
     def turns(self, seed: int) -> int:
         """Return the number of turns of a rollout with this seed."""
-        if (longest := self.options.turns) is None:
-            return turns_of(seed)
-        # Every other group is half as long, so that training starts while other groups still run.
-        return longest if seed // GENERATIONS % 2 else (longest + 1) // 2
+        return turns_of(seed)

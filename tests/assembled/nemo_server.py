@@ -1,6 +1,6 @@
-"""Runs one stock NeMo Gym server with checkpointing, as a process of the demo.
+"""Runs one stock NeMo Gym server with checkpointing, as a process of the job.
 
-    python -m quiesce.demo.nemo.server module:Class [--sink SINK] [--effects FILE]
+    python -m tests.assembled.nemo_server module:Class [--sink SINK] [--effects FILE]
 
 It reads its own name and the other servers' addresses from the environment, as under `gym env
 start`. Ray is not started, because none of these servers uses it.
@@ -21,13 +21,13 @@ from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from quiesce.demo.events import EffectLog
-from quiesce.demo.servers import TOKEN, sink_at
 from quiesce.integrations.nemo_gym import checkpointed_nemo_server, sessions_of
 from quiesce.integrations.nemo_gym.inventory import RESTART_ONLY
 from quiesce.participants.gym.protocol import wire
 from quiesce.servers.http import limits
 from quiesce.servers.http.asgi import App, call_buffered, read_body
+from tests.assembled.events import EffectLog
+from tests.assembled.servers import TOKEN, sink_at
 
 SEEDS = ("/seed_session", "/reset")
 VERDICTS = ("/verify", "/step")
@@ -35,13 +35,13 @@ Mark = tuple[int, str]  # (steps so far, token of the last effect)
 
 
 # -- logging the effects of tool calls -------------------------------------------------------------
-# The effect log is outside every snapshot (quiesce.demo.events). Each session stores the token of
+# The effect log is outside every snapshot. Each session stores the token of
 # its last effect, and returns it in the `info` of the environment's result. The audit can thus walk
 # back from each result through every effect that led to it.
 
 
 class EffectMiddleware:
-    """ASGI middleware that logs a NeMo Gym server's tool calls for the demo's audit.
+    """ASGI middleware that logs a NeMo Gym server's tool calls for the job's audit.
 
     `marks` maps each session's id to its turn count and the id of its last log entry.
     """
@@ -92,7 +92,7 @@ class EffectMiddleware:
 def main(arguments: list[str] | None = None) -> None:
     """Serve the stock NeMo Gym server that the arguments name, with checkpointing added."""
     parser = argparse.ArgumentParser(
-        prog="python -m quiesce.demo.nemo.server",
+        prog="python -m tests.assembled.nemo_server",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

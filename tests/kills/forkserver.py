@@ -1,8 +1,8 @@
 """A fork server, which imports modules once and then forks a child for each request.
 
-NeMo Gym takes seconds of CPU to import, and the demo starts three of its servers after each kill.
+NeMo Gym takes seconds of CPU to import, and a drill starts three of its servers after each kill.
 
-    python -m quiesce.demo.forkserver MODULE [MODULE...]
+    python -m tests.kills.forkserver MODULE [MODULE...]
 
 Each line on stdin is a request {"arguments", "env", "log"}, and the response is the pid of a child
 that runs the first module's `main`. The server exits when stdin closes, and its children are killed
@@ -27,8 +27,51 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from quiesce.demo.processes import ProcessGroup
+
 _PR_SET_PDEATHSIG = 1
 GONE = 1  # the exit code reported for a forked process, whose real code is not available
+
+
+class ForkingGroup(ProcessGroup):
+    """A group whose processes may come from a fork server, and may be signalled one by one."""
+
+    def start_forkserver(
+        self, module: str, imported: Sequence[str], *, env: Mapping[str, str], python: str
+    ) -> subprocess.Popen[bytes]:
+        """Start a process that imports `module` and `imported` once, and forks on request.
+
+        That process belongs to this group. Each fork belongs to the group that requested it.
+        """
+        served = (__name__, module, *imported)
+        paths = [str(Path(__file__).parents[2]), env.get("PYTHONPATH", os.getenv("PYTHONPATH"))]
+        env = {**env, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+        return self.start("forkserver", *served, env=env, python=python, pipes=True)
+
+    def fork(
+        self,
+        name: str,
+        forkserver: subprocess.Popen[bytes],
+        *arguments: str,
+        env: Mapping[str, str],
+    ) -> None:
+        """Start a process quickly, as a fork of `forkserver`, which has done the imports."""
+        self.processes[name] = fork(forkserver, arguments, env, self._log(name))
+
+    def send(self, name: str, number: signal.Signals) -> None:
+        """Send a signal to the named process."""
+        self.processes[name].send_signal(number)
+
+    def kill_one(self, name: str) -> None:
+        """SIGKILL one process and forget it, so that its name can be reused."""
+        process = self.processes.pop(name)
+        process.kill()
+        process.wait(timeout=10)
+
+    def _pids(self) -> set[int]:
+        """Add the live forked processes, which lack the group's marker."""
+        forked = (process for process in self.processes.values() if isinstance(process, Forked))
+        return super()._pids() | {process.pid for process in forked if process.poll() is None}
 
 
 def fork(
@@ -50,7 +93,7 @@ def fork(
 
 
 class Forked:
-    """The subset of `subprocess.Popen` that the demo uses, for a process that is not our child."""
+    """The subset of `subprocess.Popen` that tests use, for a process that is not our child."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -74,6 +117,9 @@ class Forked:
                 raise subprocess.TimeoutExpired(str(self.pid), timeout)
             time.sleep(0.01)
         return GONE
+
+    def communicate(self, timeout: float) -> None:
+        self.wait(timeout)
 
 
 def end_with(parent: int) -> None:

@@ -1,4 +1,4 @@
-"""The interface of a demo environment, which defines its servers, tasks and processes."""
+"""The interface of a job environment, which defines its servers, tasks and processes."""
 
 from __future__ import annotations
 
@@ -8,22 +8,20 @@ from typing import Any, ClassVar, Protocol
 
 from attrs import field, frozen
 
-from quiesce.demo.audit import Audit, Evidence, audit
-from quiesce.demo.options import DemoPaths, Options
-from quiesce.demo.report import Story
 from quiesce.participants.gym.protocol.wire import Kind
+from tests.assembled.options import JobPaths, Options
 
 
 class Deployment(Protocol):
-    """What an environment needs from the demo's `Spec`."""
+    """What an environment needs from the job's `Spec`."""
 
     @property
     def options(self) -> Options:
-        """The demo's command-line options."""
+        """The job's options."""
 
     @property
-    def places(self) -> DemoPaths:
-        """The paths of the demo's files."""
+    def places(self) -> JobPaths:
+        """The paths of the job's files."""
 
     @property
     def ports(self) -> dict[str, int]:
@@ -35,10 +33,6 @@ class Deployment(Protocol):
 
     def url(self, name: str) -> str:
         """Return the local URL of the named server."""
-
-
-class DemoFailed(Exception):
-    """The demo could not finish. The message names the process and the cause."""
 
 
 @frozen
@@ -61,7 +55,6 @@ class Start:
 class Env(Protocol):
     """Demo tasks and servers. Everything but `servers`, `prompt` and `turns` has a default."""
 
-    story: ClassVar[type[Story]] = Story
     # Whether the policy servers may start before the token store, because they wait for it.
     waits_for_sink: ClassVar[bool] = True
 
@@ -76,24 +69,4 @@ class Env(Protocol):
 
     def server(self, spec: Deployment, name: str) -> Start:
         """Return how to start the process of the named server."""
-        return Start("quiesce.demo.servers", [str(spec.places.spec), name])
-
-    def model(self, spec: Deployment) -> Start:
-        """Return how to start the model server, which is the small LLM or the scripted one."""
-        options, port = spec.options, ["--port", str(spec.ports["upstream"])]
-        if options.policy == "llm":
-            return Start("quiesce.demo.llm", [*port, f"--llm={options.llm}"])
-        script = ["--seed", str(options.seed), "--delay-s", str(options.delay_s)]
-        return Start("quiesce.demo.scripted", [*port, *script])
-
-    def prepare(self, _: Deployment, /) -> None:
-        """Set up before any process starts. Raises `DemoFailed`."""
-        return
-
-    def clean(self, _: Deployment, /) -> None:
-        """Clean up after all processes have ended."""
-        return
-
-    def audit(self, _spec: Deployment, evidence: Evidence, _found: Mapping[str, Any], /) -> Audit:
-        """Audit the job. The last argument is the trainer's output (quiesce.demo.trainer)."""
-        return audit(evidence)
+        return Start("tests.assembled.servers", [str(spec.places.spec), name])

@@ -1,1 +1,0 @@
-"""`--env programs`: coding agents repair small repositories in sandboxes."""

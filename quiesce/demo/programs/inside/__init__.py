@@ -1,1 +1,0 @@
-"""Scripts that run in the sandboxes. They use the standard library only."""
