@@ -1,41 +1,38 @@
-"""Saves a program at every model call of one run, then restores and finishes each snapshot."""
+"""`check_program`, which drills a program and also compares its requests and files."""
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import re
-import tempfile
 from collections import Counter
-from collections.abc import Awaitable, Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-from attrs import define, frozen
+from attrs import frozen
 
 from quiesce.checks.differences import difference
-from quiesce.checks.driver import InterruptedPlay, TaskTrial
-from quiesce.checks.in_process import InProcess
-from quiesce.checks.loop_check.model import Model, ScriptedModel, numbered
+from quiesce.checks.drill.each_call import EachCallTrial
+from quiesce.checks.drill.report import Crash
+from quiesce.checks.driver import InterruptedPlay
+from quiesce.checks.loop_check.model import Model, ScriptedModel
 from quiesce.checks.loop_check.report import EXACT, STARTED_OVER, WRONG, RestoreResult, has_failed
-from quiesce.checks.one_rollout import TIMED, TOKEN, Reports, SingleRolloutTrainer
-from quiesce.fsm.ports.outcome import Refused
-from quiesce.fsm.ports.store import Fence
+from quiesce.jobs.agents import CommandAgent
 from quiesce.models.apis import APIS
 from quiesce.models.apis.requests import Request, normalized, texts_in
-from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.gym.protocol import wire
-from quiesce.sandboxes.backends.port import Sandbox, saves_processes
+from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.sandboxes.backends.port import Sandbox
 from quiesce.sandboxes.program.command_line import Command, arguments_of
-from quiesce.sandboxes.program.server import Finished, ProgramServer
-from quiesce.servers.policy.server import PolicyServer
+from quiesce.sandboxes.program.server import Finished
+from quiesce.util.daemons import to_daemon
 
 # Durations and the ids of parallel calls are masked. They vary, but two runs can agree by chance.
 _INCIDENTAL = re.compile(r"\b\d+(\.\d+)? ?(ms|s|seconds)\b|(?<=_ms: )\d+|(?<=call_)\d+")
 Requests = Mapping[int, Request]  # by the number of the call
 Parts = list[list[str]]  # The lines of the tools and system prompt, then those of each message.
 LIST_FILES = r"find . \( -name .git -o -name __pycache__ \) -prune -o -type f -exec cksum {} +"
+FILES = "workspace_checksums"  # the key in a result
 BY_HANDOFF = "by handoff"
 
 
@@ -43,18 +40,26 @@ BY_HANDOFF = "by handoff"
 
 
 def first_unexpected(restored: Requests, baseline: Requests, second: Requests, saved: int) -> str:
-    """Describe the first restored request that the uninterrupted run did not send, or return "".
+    """Describe the first request after a restore that an uninterrupted run lacks, or return "".
 
     Args:
-        restored: The requests after the restore.
-        baseline: The requests of the run from which the snapshot was taken.
-        second: The requests of another uninterrupted run. Lines that differ between the two runs
-            are not compared, unless they are in the snapshot.
-        saved: The number of the last request in the snapshot.
+        restored: The requests of the run that was killed, before and after that.
+        baseline: The requests of an uninterrupted run.
+        second: The requests of another. Lines that differ between the two are not compared, unless
+            the killed run has sent them before its kill. Then they must stay as they were.
+        saved: The number of the last request before the kill.
     """
-    expected = {number: _parts(request) for number, request in baseline.items()}
+    own: dict[tuple[str, ...], list[str]] = {}  # the killed run's version of the baseline's parts
+    for number in restored.keys() & baseline.keys():
+        if number <= saved:
+            pairs = zip(_parts(baseline[number]), _parts(restored[number]), strict=False)
+            own |= {tuple(theirs): ours for theirs, ours in pairs}
+    fixed = {line for part in own.values() for line in part}
+    expected = {
+        number: [own.get(tuple(part), part) for part in _parts(request)]
+        for number, request in baseline.items()
+    }
     others = {number: _parts(second.get(number, request)) for number, request in baseline.items()}
-    fixed = {line for at in expected if at <= saved for part in expected[at] for line in part}
     for number, request in restored.items():
         parts = _parts(request)
         # Parallel conversations may have made their calls in another order.
@@ -133,10 +138,10 @@ def check_program(
 ) -> ProgramReport:
     """Test that a command-line agent continues after a restore as if nothing had happened.
 
-    The program runs once, and is saved at every model call. Each snapshot is restored into a new
-    sandbox and run to its end. The later requests, the workspace's files and the reward must equal
-    those of the first run. Files and new lines of requests that differ between two uninterrupted
-    runs are not compared.
+    The program runs once. Then, for each model call, it runs up to that call, its servers are
+    killed, and new ones finish it in a new sandbox. The later requests, the workspace's files and
+    the reward must equal those of the first run. Files and new lines of requests that differ
+    between two uninterrupted runs are not compared.
 
     Args:
         command: The command, as `ProgramServer` takes it.
@@ -146,6 +151,7 @@ def check_program(
         may_start_over: Accept restores that make the program start over.
         limit_s: The time limit of each run.
         **options: Further arguments of `ProgramServer`, such as `env`, `files` and `reward`.
+            Like the sandbox, they are sent to a worker process, as in a `Job`.
 
     Returns:
         The report, with a verdict for each restore.
@@ -154,135 +160,89 @@ def check_program(
         AssertionError: A restored run is wrong or starts over, or the program fails by itself. The
             message has the report.
     """
-    with tempfile.TemporaryDirectory(prefix="quiesce-program-") as folder:
-        check = _Check(command, task or {}, {**options, "sandbox": sandbox}, model, Path(folder))
-        check.name = Path(arguments_of(command)[0]).name
-        check.limit_s = check.restore_limit_s = limit_s
-        report = ProgramReport(check.name, asyncio.run(check.verdicts()))
+    options |= {"sandbox": sandbox, "reward": _RewardAndFiles(options.get("reward")).score}
+    trial = _ProgramTrial(Path(arguments_of(command)[0]).name, model, limit_s)
+    cuts = trial.report(CommandAgent(command, options=options), task or {}, {}).cuts
+    report = ProgramReport(trial.name, cuts)
     if has_failed(report.cuts, may_start_over):
         raise AssertionError(str(report))
     return report
 
 
-class _Server(ProgramServer):
-    """A program server that records in `files` the checksums of the workspace's final files."""
+@frozen
+class _RewardAndFiles:
+    """Makes a result of the user's reward and the checksums of the workspace's final files."""
 
-    files: Mapping[str, str] = {}
+    reward: Any
 
-    async def _result(self, finished: Finished) -> Any:
-        """Record the checksums of the workspace's files, then return the reward or exit code."""
+    async def score(self, finished: Finished) -> dict[str, Any]:
         lines = (await finished.run(LIST_FILES)).output.splitlines()
-        self.files = {line.split(" ", 2)[-1]: line for line in lines}
-        # Without a reward, compare only the exit code, because the output has times and ids in it.
-        return await super()._result(finished) if self._reward else {"code": finished.code}
-
-    async def until_copied(self) -> None:
-        """Wait until no running program's files are still being copied."""
-        for attempt in self._gateway.live_attempts():
-            if saves_processes(self._sandbox):  # memory is saved only on request
-                attempt.saver.request_save_point()
-        for run in self._running():
-            await run.until_copied()
+        result = await to_daemon(self.reward, finished) if self.reward else {}
+        result = await result if inspect.isawaitable(result) else result
+        # The output is left out, because it has times and ids in it.
+        given = result if isinstance(result, Mapping) else {"reward": result}
+        files = {line.split(" ", 2)[-1]: line for line in lines}
+        return {"code": finished.code, **given, FILES: files}
 
 
-class _CheckedRun(SingleRolloutTrainer):
-    """One run of the program on new servers, optionally with a save at each model call.
+class _ProgramTrial(EachCallTrial):
+    """Records the requests that the scripted model gets from each rollout."""
 
-    Attributes:
-        requests: The model's requests, by call number.
-        saves: The servers' reports of each save, by the number of the call that was in flight.
-        fixed_calls: How many requests were in the snapshot from which it was restored.
-    """
+    def __init__(self, name: str, model: Model, limit_s: float) -> None:
+        super().__init__(name, self._respond, limit_s)
+        self._replies = ScriptedModel(model)
+        self._newest: dict[int, Request] = {}  # those of the rollout that is playing
+        self._requests: dict[str, Requests] = {}  # by rollout
+        self._kept_calls: dict[str, int] = {}  # how many of them a restored rollout has kept
 
-    def __init__(self, check: _Check, *, saves: bool = False) -> None:
-        self.requests: dict[int, Request] = {}
-        self.saves: dict[int, Reports] = {}
-        self.fixed_calls = 0
-        self.script, self._saving = ScriptedModel(check.model), asyncio.Lock() if saves else None
-        model = InProcess(ScriptedModel(self._respond))
-        policy = PolicyServer(
-            "policy", "http://model", MemoryDataPlane(), check.folder, TOKEN, inner=model
-        )
-        self.server = _Server(
-            "agent0", check.command, {"policy": "http://policy"}, check.folder, TOKEN,
-            inner=InProcess(numbered(policy.app)), **check.options,
-        )  # fmt: skip
-        super().__init__(check.folder, check.task, self.server, [policy])
-
-    async def _respond(self, request: dict[str, Any], number: int) -> Any:
-        """Record a model request, take a snapshot if enabled, and return the scripted reply."""
-        if not number:  # not a turn, but for example a model list or a token count
+    def _respond(self, request: dict[str, Any], number: int) -> Any:
+        if not number:  # not a turn, but for example a token count
             return {"object": "list", "data": [], "input_tokens": 1}
         path = next((known.path for known in APIS if known.prompt in request), "")
-        self.requests[number] = Request.of(path, request)
-        if self._saving is not None:
-            async with self._saving:
-                await self.server.until_copied()
-                fence = Fence("root", 1, len(self.saves) + 1)
-                closing = wire.Prepare(fence=fence, lease_s=600.0, drain="none", **TIMED)
-                self.saves[number] = await self.commit(closing)
-                await self.actor.resume_checkpoint(wire.Release(fence=fence, **TIMED))
-        answer = self.script.answer(request, number)
-        return await answer if inspect.isawaitable(answer) else answer
+        self._newest[number] = Request.of(path, request)
+        return self._replies.answer(request, number)
 
-    async def finish(self, work: Awaitable[wire.RunReply]) -> None:
-        """Await `work`, the running rollout. Close the server in any case."""
-        try:
-            self.reply = await work
-        finally:
-            await self.server.aclose()
-        self.error = (self._saving and self.script.problem) or self.reply.error
+    async def play(self) -> RunReply:
+        self._newest = {}
+        reply = await super().play()
+        if not self.undisturbed and (problem := self._replies.problem):
+            raise AssertionError(f"{self.name} fails without any restore: {problem}")
+        self._requests[reply.rollout_id] = self._newest
+        return reply
 
+    async def interrupt(self, point: int) -> InterruptedPlay[RunReply] | None:
+        self._newest = {}
+        return await super().interrupt(point)
 
-@define(slots=False, eq=False)
-class _Check(TaskTrial[_CheckedRun]):
-    """Restores the snapshots that the reference run has taken at its model calls."""
-
-    command: Command
-    task: dict[str, Any]
-    options: dict[str, Any]
-    model: Model
-    folder: Path
-
-    async def play(self) -> _CheckedRun:
-        run = _CheckedRun(self, saves=not self.undisturbed)
-        await run.finish(run.run(0, expect="fresh"))
-        return run
-
-    def points(self) -> Iterable[int]:
-        return self.reference.saves
-
-    async def interrupt(self, point: int) -> InterruptedPlay[_CheckedRun]:
-        saves = self.reference.saves
-        run = _CheckedRun(self)
-        await run.restore(saves[point], Fence("root", 1, list(saves).index(point) + 1))
-        try:
-            await run.finish(run.finish_restored(saves[point]))
-        except Refused as refusal:
-            return InterruptedPlay(point, STARTED_OVER, refusal.detail)
-        counts = run.server.counts
-        # The request in flight is saved too, unless the run fell back to an earlier save point.
-        run.fixed_calls = run.reply.replayed + (not counts["fell_back"])
-        if counts["by_handoff"]:
+    def judge(self, point: int, crash: Crash) -> InterruptedPlay[RunReply]:
+        if crash.start_over_reason:
+            return InterruptedPlay(point, STARTED_OVER, self._drill.why_started_over(crash))
+        run = crash.reply
+        self._requests[run.rollout_id] = self._newest
+        self._kept_calls[run.rollout_id] = run.replayed
+        if "handed_off" in run.resumptions:
             return InterruptedPlay(point, EXACT, BY_HANDOFF, run)
-        if counts["by_replay"] or counts["by_memory"]:
-            return InterruptedPlay(point, run=run)
-        return InterruptedPlay(
-            point, STARTED_OVER, "it had no save point yet; the log says why", run
-        )
+        if crash.turns and not crash.kept_turns:
+            why = "it had no save point yet; the log says why"
+            return InterruptedPlay(point, STARTED_OVER, why, run)
+        return InterruptedPlay(point, run=run)
 
-    def compare(self, run: _CheckedRun) -> str:
-        first, second = self.reference, self.undisturbed[-1]
-        if run.reply.turns != first.reply.turns:
-            return f"it took {run.reply.turns} turns, not {first.reply.turns}"
+    def compare(self, run: RunReply) -> str:
+        first = self.reference
+        second = self.undisturbed[-1]
+        if run.turns != first.turns:
+            return f"it took {run.turns} turns, not {first.turns}"
+        requests = [self._requests[reply.rollout_id] for reply in (run, first, second)]
+        saved = self._kept_calls.get(run.rollout_id, 0)
         files = sorted(_differing(first, run) - _differing(first, second))
         return (
-            first_unexpected(run.requests, first.requests, second.requests, run.fixed_calls)
+            first_unexpected(requests[0], requests[1], requests[2], saved)
             or (f"other files at the end: {', '.join(files[:5])}" if files else "")
-            or difference(run.reply.result, first.reply.result, "result")
+            or difference({**run.result, FILES: None}, {**first.result, FILES: None}, "result")
         )
 
 
-def _differing(one: _CheckedRun, other: _CheckedRun) -> set[str]:
+def _differing(one: RunReply, other: RunReply) -> set[str]:
     """Return the workspace paths whose final checksums differ between the two runs."""
-    return {path for path, _ in one.server.files.items() ^ other.server.files.items()}
+    files, other_files = (run.result.get(FILES, {}) for run in (one, other))
+    return {path for path, _ in files.items() ^ other_files.items()}

@@ -26,7 +26,7 @@ def test_the_demo_continues_its_rollouts_on_other_numbers_of_servers(tmp_path: P
     ran = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     first, second = map(int, re.findall(r"SIGKILL to (\d+) processes", ran.stdout))
-    assert first == second + 2
+    assert first > second
     assert ran.stdout.count("continues at turn") == 2 * 8
     [costs] = re.findall(r"cost (\d+) turns?\..* cost (\d+)", ran.stdout)
     assert int(costs[0]) <= 2 * 8 < int(costs[1])

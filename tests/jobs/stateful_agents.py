@@ -40,6 +40,17 @@ async def _add(items, item):
     items.add(item)
 
 
+async def report_lost_state(task, *, model):
+    """Its result is always the same, but a replay lacks the items that it counts for the tool."""
+    items = set()
+    for turn in range(2):
+        body = {"model": "m", "messages": [{"role": "user", "content": str(turn)}]}
+        await client.post(f"{model}/chat/completions", json=body)
+        await _add(items, turn)
+    await client.post(TOOL, json=len(items))
+    return 1.0
+
+
 async def play(task, *, model, server):
     style = task["style"]
     goal = generator.random() if style == "own generator" else 0

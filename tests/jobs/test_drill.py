@@ -113,6 +113,14 @@ def test_check_loop_takes_the_tools_of_a_job():
     assert "not saved" in report.cuts[-1].why
 
 
+def test_a_tool_call_that_a_restore_changes_is_caught_although_the_result_is_the_same():
+    url = "http://127.0.0.1:7/v1"
+    agent = partial(stateful_agents.report_lost_state, model=url)
+    tools = {agents.TOOL: stateful_agents.dice}
+    with pytest.raises(AssertionError, match=r"turn 0: exact\n.*turn 1: wrong: .*/ 1 is 1, not 0"):
+        check_loop(agent, model=["1", "2"], model_url=url, tools=tools)
+
+
 @needs_bubblewrap
 def test_check_loop_takes_a_terminal_agent(tmp_path):
     agent = TerminalAgent(terminal_agents.follow, image=tmp_path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 
 import httpx
@@ -60,15 +61,17 @@ def checked(harness, tmp_path, model, **more):
     """Return the report, and how each run ended."""
     (tmp_path / "image/old").mkdir(parents=True)
     (tmp_path / "image/calc.py").write_text("# calc\n")
-    ends = set()
+    log = tmp_path / "ends.jsonl"  # The reward is computed in a worker process.
 
     async def reward(finished) -> float:
-        ends.add((finished.limit or finished.code, (await finished.run("ls; cat calc.py")).output))
+        end = finished.limit or finished.code, (await finished.run("ls; cat calc.py")).output
+        with log.open("a") as file:
+            print(json.dumps(end), file=file)
         return 1.0
 
     options = harnesses.options(harness, tmp_path / "image", scratch=tmp_path) | more
     report = check_program(task={"task": "Repair calc.py."}, model=model, reward=reward, **options)
-    return str(report), ends
+    return str(report), {tuple(json.loads(line)) for line in log.read_text().splitlines()}
 
 
 @pytest.mark.parametrize("harness", EXAMPLES)

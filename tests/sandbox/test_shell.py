@@ -18,11 +18,11 @@ from tests.sandboxes import HELPERS, Lab, on_both, opened
 @on_both
 @pytest.mark.sampled(1)
 def test_shells_behave_as_real_ones_when_recorded_and_when_replayed(kind, tmp_path):
-    lab, said = Lab(kind, tmp_path), []
+    lab = Lab(kind, tmp_path)
     shutil.copy(HELPERS / "shell_cases.py", lab.image)
 
     async def reward(finished):
-        said.append((finished.output, (await finished.run("cat ran")).output))
+        assert (finished.output, (await finished.run("cat ran")).output) == ("[]\n", "once\n")
         return 1.0
 
     try:
@@ -30,7 +30,6 @@ def test_shells_behave_as_real_ones_when_recorded_and_when_replayed(kind, tmp_pa
             [lab.python, "shell_cases.py", "{url}"],
             sandbox=lab.sandbox, model=["one", "two"], reward=reward, resume="replay", limit_s=60,
         )  # fmt: skip
-        assert said == [("[]\n", "once\n")] * 3
         assert "2 cuts, 2 replayed" in str(report)
         assert lab.folders() == []
     finally:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from quiesce.checks.drill.playing import Crashed, Drill, all_of, drilling, model_calls, running
 from quiesce.checks.drill.report import Crash, DrillReport, Interruption
 from quiesce.checks.drill.servers import POLL_S, Play
-from quiesce.checks.driver import InterruptedPlay, TaskTrial, result_difference
+from quiesce.checks.driver import InterruptedPlay, TaskTrial
 from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.jobs.blocking import BlockingJob, async_job_of
 from quiesce.jobs.checks.model_check import describe_mismatch
@@ -45,7 +45,8 @@ def check_job(
 
     Each task is played once on the job's model. It is played again on the same replies and random
     numbers, and interrupted as the agent returns, at a model call, inside a tool call or step, and
-    by SIGTERM. New processes finish it each time. The agent's tools and effects are real.
+    by SIGTERM. New processes finish it each time. The agent's tools and effects are real. The
+    results are compared, and so are the calls that the job's tools have received.
 
     Args:
         job: A job that is not running. Its servers are started on this machine, and its folder is
@@ -162,7 +163,7 @@ class _DrilledTask(TaskTrial[RunReply]):
 
     def compare(self, run: RunReply, expected: RunReply | None = None) -> str:
         replies = [*self.undisturbed, expected or self.reference]
-        return result_difference(run.result, [one.result for one in replies if one.error is None])
+        return self._drill.difference(run, [one for one in replies if one.error is None])
 
     def failure(self) -> list[str]:
         head = f"task {self.index}"

@@ -12,8 +12,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mappin
 from pathlib import Path
 from typing import Any, TypeVar
 
+from quiesce.checks.drill.received import Received, received_difference
 from quiesce.checks.drill.report import Crash, Interruption
 from quiesce.checks.drill.servers import POLL_S, DrillServers, Play
+from quiesce.checks.driver import result_difference
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.fsm.tables.rollout import RUN_FAILURES, ErrorPolicy
 from quiesce.jobs.errors import JobError
@@ -31,7 +33,7 @@ from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import keys_by_rollout
 from quiesce.participants.data_plane.plane import CAPTURE, Row
-from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.participants.gym.protocol.wire import RunReply, describe_reason
 from quiesce.participants.histories.history import History
 from quiesce.query.search import read
 from quiesce.storage.folder.store import FolderStore
@@ -108,6 +110,8 @@ class Drill:
         self._folder = folder
         self._root = folder / "job"
         self._stack = contextlib.AsyncExitStack()
+        self._received: dict[tuple[str, int], Received] = {}  # by rollout and run
+        self._repeating: set[tuple[str, int]] = set()  # the runs that may repeat finished calls
 
     async def start(self) -> None:
         """Start the servers and a new controller, which know only what the snapshot has."""
@@ -129,7 +133,26 @@ class Drill:
 
     async def play(self, play: Play) -> RunReply:
         """Play a rollout without a crash."""
-        return await self._rollouts.play(await self._add(play))
+        reply = await self._rollouts.play(await self._add(play))
+        self._note_received(reply)
+        return reply
+
+    def difference(self, run: RunReply, undisturbed: Sequence[RunReply]) -> str:
+        """Describe how a run's result or its tools' calls differ from these runs', or return ""."""
+        made, *expected = (self._received[_run_id(reply)] for reply in (run, *undisturbed))
+        results = [reply.result for reply in undisturbed]
+        ran_again = _run_id(run) in self._repeating
+        return result_difference(run.result, results) or received_difference(
+            made, expected, ran_again=ran_again
+        )
+
+    def why_started_over(self, crash: Crash) -> str:
+        """Return the server's own explanation if it has left one, or else that of the code."""
+        detail = self._servers.refusal_of(crash.reply.rollout_id)
+        return detail or describe_reason(crash.start_over_reason)
+
+    def _note_received(self, reply: RunReply) -> None:
+        self._received[_run_id(reply)] = self._servers.received(reply.rollout_id)
 
     def captured(self, rollout_id: str) -> Sequence[Row]:
         """Return the token rows of a rollout that has finished since the last start."""
@@ -155,6 +178,8 @@ class Drill:
             for name, play in names.items()
             if (reply := self._servers.reply_of(name) or self._rollouts.replies.get(name))
         }
+        for reply in undisturbed.values():
+            self._note_received(reply)
         if interruption is not Interruption.SIGTERM:
             await self._kill()
         keys = keys_by_rollout(await self._rl.plane.keys(CAPTURE), live)
@@ -174,6 +199,9 @@ class Drill:
             task = names[name].task
             lost_reply = undisturbed.get(task)
             crashes[task] = Crash(interruption, task, before, turns, reply, reason, lost_reply)
+            self._note_received(reply)
+            if crashes[task].outcomes():
+                self._repeating.add(_run_id(reply))
         return crashes, undisturbed
 
     async def _add(self, play: Play) -> str:
@@ -210,6 +238,10 @@ class Drill:
         finally:
             self._servers.send_signal(signal.SIGKILL)
             await stopping
+
+
+def _run_id(reply: RunReply) -> tuple[str, int]:
+    return reply.rollout_id, reply.attempt_index
 
 
 async def _until_stopped(

@@ -22,6 +22,7 @@ from typing import Any, Literal
 import httpx
 from attrs import evolve, field, frozen
 
+from quiesce.checks.drill.received import Received, ReceivedCall, noting_calls
 from quiesce.jobs.launching.serializing import loads
 from quiesce.jobs.launching.servers import ServerContext, ServerSpec, placeholder_url
 from quiesce.participants.gym.protocol import wire
@@ -107,6 +108,16 @@ class DrillServers:
         path = self.folder / f"{rollout_id}.reply"
         return pickle.loads(path.read_bytes()) if path.exists() else None
 
+    def refusal_of(self, rollout_id: str) -> str:
+        """Return why a program server could not resume a rollout, or ""."""
+        path = self.folder / f"{rollout_id}.refusal"
+        return path.read_text() if path.exists() else ""
+
+    def received(self, rollout_id: str) -> Received:
+        """Return the calls that the tools have received from a rollout, in all starts so far."""
+        paths = self.shared.glob(f"{rollout_id}.*.received")
+        return frozenset(pickle.loads(path.read_bytes()) for path in paths)
+
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to each server's process group."""
         for path in sorted(self.folder.glob("*.pid")):
@@ -121,6 +132,18 @@ class DrillServers:
 
     def mark(self, rollout_id: str, name: str, content: bytes = b"") -> None:
         Context().run((self.folder / f"{rollout_id}.{name}").write_bytes, content)
+
+    def note_refusal(self, rollout_id: str, why: str) -> None:
+        self.mark(rollout_id, "refusal", why.encode(errors="replace"))
+
+    def note_received(self, rollout_id: str, call: ReceivedCall) -> None:
+        def write() -> None:
+            content = pickle.dumps(call)
+            draft = self.folder / f"{rollout_id}.{body_digest(content)}.received"
+            draft.write_bytes(content)
+            draft.replace(self.shared / draft.name)  # A kill must leave no partial file.
+
+        Context().run(write)
 
     def has_mark(self, rollout_id: str, name: str) -> bool:
         return Context().run((self.folder / f"{rollout_id}.{name}").exists)
@@ -152,7 +175,10 @@ class _Builder:
             return _AgentServer(evolve(settings, waits_for_start=False), self.servers)
         if isinstance(settings, ResourceSettings):
             return _ResourceServer(settings, self.servers)
-        assert isinstance(settings, PolicySettings)
+        if not isinstance(settings, PolicySettings):
+            from quiesce.checks.drill.programs import DrilledProgramServer
+
+            return DrilledProgramServer(settings, self.servers.note_refusal)
         assert settings.inner is not None
         model = _RecordedModel(settings.inner, self.servers.shared)
         # Both would make further requests for a turn.
@@ -349,7 +375,8 @@ class _ResourceServer(ResourceServerCore):
         return super()._scope(rollout_id, session, request)
 
     def _app(self, rollout_id: str) -> App:
-        app = super()._app(rollout_id)
+        note = partial(self._servers.note_received, rollout_id)
+        app = noting_calls(super()._app(rollout_id), service_of(self.name), note)
 
         async def call_and_stop(scope: Any, receive: Any, send: Any) -> None:
             await app(scope, receive, send)

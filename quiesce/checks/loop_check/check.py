@@ -2,45 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import inspect
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from attrs import evolve
 
-from quiesce.checks.drill.playing import drilling, model_calls
-from quiesce.checks.drill.report import Interruption
-from quiesce.checks.drill.servers import CALL_HEADER, Play
-from quiesce.checks.driver import InterruptedPlay, TaskTrial, result_difference
+from quiesce.checks.drill.check import EQUAL_RESULTS
+from quiesce.checks.drill.each_call import DEFAULT_MODEL_URL, EachCallTrial
 from quiesce.checks.loop_check.in_process import LoopCheck
-from quiesce.checks.loop_check.model import Model, ScriptedModel, numbered
+from quiesce.checks.loop_check.model import Model
 from quiesce.checks.loop_check.report import (
-    EXACT,
-    RAN_AGAIN,
-    STARTED_OVER,
     LoopReport,
     has_failed,
 )
-from quiesce.checks.reruns import describe_loss
 from quiesce.checks.steady_requests import MakeResource, deterministic
 from quiesce.integrations.verifiers import VerifiersAgent
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of
-from quiesce.jobs.errors import JobError
-from quiesce.jobs.launching.servers import ServerSpec, model_urls, server_specs
+from quiesce.jobs.launching.servers import model_urls
 from quiesce.jobs.playing.controllers import with_generation
 from quiesce.jobs.tools import Tools
-from quiesce.participants.gym.protocol.forecast import RUN_AGAIN
-from quiesce.participants.gym.protocol.wire import RunReply, describe_reason
-from quiesce.servers.http.listening import serving
 from quiesce.servers.runs.options import Loop
 from quiesce.util.importing import import_object
 from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
-
-DEFAULT_MODEL_URL = "http://127.0.0.1:8000"
 
 
 def check_loop(
@@ -63,7 +49,8 @@ def check_loop(
     the first run. A loop that runs again after a restore must keep its replies and its result.
 
     An agent with a sandbox, with `tools` or with a real model, and a `VerifiersAgent`, run in a
-    job's worker processes, which are killed at each call. Only replies and results are compared.
+    job's worker processes, which are killed at each call. The replies, the results and the calls
+    that the tools have received are compared.
 
     Args:
         loop: Any agent that `Job` takes, or a loop as `AgentServer` takes it.
@@ -101,11 +88,11 @@ def check_loop(
                 "as you do to a Job."
             )
         compares = not (depends_on_time or isinstance(model, str))
-        specs = _specs(loop, tools or {}, model, url)
-        try:
-            report = asyncio.run(_InWorkers(name, limit_s, compares).report(specs, task or {}))
-        except JobError as error:
-            raise AssertionError(f"{name} cannot be checked. {error}") from None
+        trial = EachCallTrial(name, model, limit_s, compares=compares)
+        if compares:  # Further runs show what varies by itself.
+            trial.references = 2
+            trial.max_undisturbed = EQUAL_RESULTS
+        report = trial.report(loop, task or {}, tools or {}, url)
     else:
         takes_http = _takes_http(agent)
         needs_job = not (takes_http and inspect.iscoroutinefunction(agent))
@@ -165,66 +152,3 @@ def _takes_http(agent: Any) -> bool:
         return False
     default = signature.parameters[last].default
     return default is None or default is inspect.Parameter.empty
-
-
-class _InWorkers(TaskTrial[RunReply]):
-    """Kills a job's real servers at each model call of an agent."""
-
-    def __init__(self, name: str, limit_s: float, compares: bool) -> None:
-        super().__init__(name=name, limit_s=limit_s, restore_limit_s=2 * limit_s)
-        self._compares = compares
-        # A second run shows which fields of a result vary.
-        self.references = self.max_undisturbed = 1 + compares
-
-    async def report(
-        self, specs: contextlib.AbstractAsyncContextManager[list[ServerSpec]], task: dict[str, Any]
-    ) -> LoopReport:
-        async with specs as servers, drilling(servers, {0: task}) as self._drill:
-            cuts = await self.verdicts()
-        return LoopReport(self.name, cuts, sum(not row.get("token_ids") for row in self._rows))
-
-    async def play(self) -> RunReply:
-        reply = await self._drill.play(Play(0))
-        if reply.error is not None:
-            raise JobError(f"It fails even without a save or restore: {reply.error}")
-        self._rows = self._drill.captured(reply.rollout_id)
-        return reply
-
-    def points(self) -> Iterable[int]:
-        return range(model_calls(self.reference))
-
-    async def interrupt(self, point: int) -> InterruptedPlay[RunReply] | None:
-        crashes, _ = await self._drill.crash(Interruption.MODEL_CALL, [Play(0, call=point + 1)])
-        if not (crash := crashes.get(0)):
-            return None
-        if crash.start_over_reason:
-            return InterruptedPlay(
-                crash.turns, STARTED_OVER, describe_reason(crash.start_over_reason)
-            )
-        if crash.loses_work:
-            loss = describe_loss(crash.saved.journal, crash.journal)
-            return InterruptedPlay(crash.turns, STARTED_OVER, loss)
-        why = crash.outcomes().get(RUN_AGAIN, "")
-        return InterruptedPlay(crash.turns, RAN_AGAIN if why else EXACT, why, crash.reply)
-
-    def compare(self, run: RunReply) -> str:
-        results = [reply.result for reply in self.undisturbed]
-        return result_difference(run.result, results) if self._compares else ""
-
-
-@contextlib.asynccontextmanager
-async def _specs(
-    agent: Agent, tools: Tools, model: Model, model_url: str
-) -> AsyncIterator[list[ServerSpec]]:
-    """Yield a job's servers, with policy servers that call `model` and not `model_url`."""
-    async with contextlib.AsyncExitStack() as stack:
-        if isinstance(model, str):
-            upstream = model
-        else:
-            app = numbered(ScriptedModel(model), CALL_HEADER)
-            upstream = await stack.enter_async_context(serving(app, 0))
-        options = {"token_mode": "off"}
-        ours = server_specs(agent=agent, model=upstream, tools={}, policy_options=options)
-        theirs = server_specs(agent=agent, model=model_url, tools=tools, waits_for_start=False)
-        policies = [spec for spec in ours if spec.kind == "policy"]
-        yield policies + [spec for spec in theirs if spec.kind != "policy"]

@@ -14,8 +14,9 @@ import httpx
 from attrs import define, field, frozen
 
 from quiesce.checks.differences import difference, first_difference, json_or_text
+from quiesce.checks.drill.received import ReceivedCall, noting_calls
 from quiesce.checks.driver import InterruptedPlay, TaskTrial, result_difference
-from quiesce.checks.in_process import read_body, started
+from quiesce.checks.in_process import started
 from quiesce.checks.loop_check.model import Model, ScriptedModel
 from quiesce.checks.loop_check.report import RAN_AGAIN, STARTED_OVER, WRONG, LoopReport
 from quiesce.checks.loop_check.servers import InProcessServers
@@ -44,8 +45,6 @@ from quiesce.servers.agent.calls import UntimedWork
 from quiesce.servers.agent.runs import LoopRun
 from quiesce.servers.agent.server import AgentServerCore, AgentSettings
 from quiesce.servers.agent.transport import JournalTransport
-from quiesce.servers.http.asgi import App
-from quiesce.servers.resource.request_log import is_replaying
 from quiesce.servers.runs.options import Loop
 from quiesce.servers.runs.service_router import ServiceRouter
 from quiesce.storage.journal.journal import JOB_EVENT, STEP, Beginning, Entry, Failure, Record
@@ -177,33 +176,6 @@ class ObservedAgent(AgentServerCore):
         return run
 
 
-def _record_effects(server: str, app: App, effects: list[TracedCall]) -> App:
-    """Wrap a resource server's app so that each request is appended to `effects`.
-
-    Requests that are replayed to rebuild a restored session are left out.
-    """
-
-    async def wrapped(scope: Any, receive: Any, send: Any) -> None:
-        """Append the request to `effects` unless it is replayed, then call the app."""
-        if scope["type"] != "http" or is_replaying():
-            await app(scope, receive, send)
-            return
-        body = await read_body(receive)
-        query = f"?{scope['query_string'].decode()}" if scope["query_string"] else ""
-        what = f"{scope['method']} {server}{scope['path']}{query}"
-        effects.append(TracedCall(what, json_or_text(body)))
-        pieces = iter([{"type": "http.request", "body": body, "more_body": False}])
-
-        async def again() -> Any:
-            """Return the request body that was already read, then further ASGI messages."""
-            message = next(pieces, None)
-            return await receive() if message is None else message
-
-        await app(scope, again, send)
-
-    return wrapped
-
-
 def _format_outcome(outcome: Reply | Failure) -> str:
     """Format a call's response as its status and body, or its failure as kind and message."""
     if isinstance(outcome, Failure):
@@ -331,9 +303,12 @@ class ServerSet(SingleRolloutTrainer):
         self.agent.ignores_effects = check.ignores_effects
         self._environments = made.environments
         for server in made.environments:
-            server.inner = _record_effects(server.name, server.inner, self.effects)
+            server.inner = noting_calls(server.inner, server.name, self._note_effect)
         super().__init__(folder, check.task, made.agent, (made.policy, *made.environments))
         self._apps = contextlib.AsyncExitStack()
+
+    def _note_effect(self, call: ReceivedCall) -> None:
+        self.effects.append(TracedCall(call.route, json_or_text(call.body)))
 
     async def begin(self) -> Self:
         """Run the startup of the resource servers' apps, and return this object."""

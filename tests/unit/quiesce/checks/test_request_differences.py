@@ -19,12 +19,18 @@ def run(*printed):
     ("printed", "said"),
     [
         (("id a", "id z\nok", "took 7 ms"), ""),
-        (("id z", "id b\nok", "took 1 ms"), "call 1: a line of message 1 is 'id z', not 'id a'"),
+        (("id z", "id b\nok", "took 1 ms"), ""),
         (("id a", "id z\nbad", "took 1 ms"), "call 2: a line of message 2 is 'bad', not 'ok'"),
         (("id a", "id b\nok", "took 1 ms", "more"), "call 4: it is new"),
     ],
 )
-def test_only_unsaved_lines_that_also_vary_without_a_restore_may_differ(printed, said):
+def test_only_lines_that_also_vary_without_a_restore_may_differ(printed, said):
     whole, second = run("id a", "id b\nok", "took 1 ms"), run("id c", "id d\nok", "took 1 ms")
     found = first_unexpected(run(*printed), whole, second, saved=1)
     assert found.removeprefix("the model saw something else in ") == said
+
+
+def test_a_line_that_was_sent_before_the_kill_must_stay_although_it_varies():
+    restored = run("id y", "ok") | run("id z")
+    found = first_unexpected(restored, run("id a", "ok"), run("id b", "ok"), saved=1)
+    assert found.endswith("call 2: a line of message 1 is 'id y', not 'id z'")
