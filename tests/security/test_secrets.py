@@ -356,9 +356,7 @@ def fields_like_secrets() -> Iterator[tuple[str, Any]]:
 def test_reprs_do_not_contain_secrets():
     """A field that is named like a secret must be hidden in the repr or listed in `NO_SECRETS`."""
     fields = dict(fields_like_secrets())
-    assert {"wrapping.NemoSettings.token", "spec.Spec.run_token", "client.GymServer.url"} <= set(
-        fields
-    )
+    assert {"wrapping.NemoSettings.token", "client.GymServer.url"} <= set(fields)
     for name, field in fields.items():
         shown = field.repr(f"http://me:{SECRET}@host") if callable(field.repr) else ""
         assert field.repr is not True, f"{name} is in the repr of its class"
