@@ -14,7 +14,7 @@ from attrs import frozen
 
 from quiesce.checks.differences import difference
 from quiesce.checks.drill.each_call import EachCallTrial
-from quiesce.checks.drill.report import Crash
+from quiesce.checks.drill.report import Crash, Interruption
 from quiesce.checks.driver import InterruptedPlay
 from quiesce.checks.loop_check.model import Model, ScriptedModel
 from quiesce.checks.loop_check.report import EXACT, STARTED_OVER, WRONG, RestoreResult, has_failed
@@ -43,13 +43,13 @@ def first_unexpected(restored: Requests, baseline: Requests, second: Requests, s
     """Describe the first request after a restore that an uninterrupted run lacks, or return "".
 
     Args:
-        restored: The requests of the run that was killed, before and after that.
+        restored: The requests of the restored run, before and after its save.
         baseline: The requests of an uninterrupted run.
         second: The requests of another. Lines that differ between the two are not compared, unless
-            the killed run has sent them before its kill. Then they must stay as they were.
-        saved: The number of the last request before the kill.
+            the restored run has sent them before its save. Then they must stay as they were.
+        saved: The number of the last request before the save.
     """
-    own: dict[tuple[str, ...], list[str]] = {}  # the killed run's version of the baseline's parts
+    own: dict[tuple[str, ...], list[str]] = {}  # the restored run's version of each part
     for number in restored.keys() & baseline.keys():
         if number <= saved:
             pairs = zip(_parts(baseline[number]), _parts(restored[number]), strict=False)
@@ -138,9 +138,9 @@ def check_program(
 ) -> ProgramReport:
     """Test that a command-line agent continues after a restore as if nothing had happened.
 
-    The program runs once. Then, for each model call, it runs up to that call, its servers are
-    killed, and new ones finish it in a new sandbox. The later requests, the workspace's files and
-    the reward must equal those of the first run. Files and new lines of requests that differ
+    The program runs once. Then, for each model call, it runs up to that call, its servers save
+    it and exit, and new ones finish it in a new sandbox. The later requests, the workspace's files
+    and the reward must equal those of the first run. Files and new lines of requests that differ
     between two uninterrupted runs are not compared.
 
     Args:
@@ -187,6 +187,9 @@ class _RewardAndFiles:
 
 class _ProgramTrial(EachCallTrial):
     """Records the requests that the scripted model gets from each rollout."""
+
+    # After SIGKILL, a sandbox whose provider cannot reconnect would keep running.
+    interruption = Interruption.SIGTERM
 
     def __init__(self, name: str, model: Model, limit_s: float) -> None:
         super().__init__(name, self._respond, limit_s)

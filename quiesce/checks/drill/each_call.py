@@ -1,4 +1,4 @@
-"""Drills one task on a scripted model, with a kill at each of its model calls."""
+"""Drills one task on a scripted model, with an interruption at each of its model calls."""
 
 from __future__ import annotations
 
@@ -26,12 +26,14 @@ DEFAULT_MODEL_URL = "http://127.0.0.1:8000"
 
 
 class EachCallTrial(TaskTrial[RunReply]):
-    """Kills a job's servers at each model call of an agent. Its points are the calls' numbers.
+    """Ends a job's servers at each model call of an agent. Its points are the calls' numbers.
 
     Args:
         model: The scripted replies, or the URL of a real model.
         compares: Whether to compare results and the tools' calls, besides the replies.
     """
+
+    interruption = Interruption.MODEL_CALL
 
     def __init__(self, name: str, model: Model, limit_s: float, *, compares: bool = True) -> None:
         super().__init__(name=name, limit_s=limit_s, restore_limit_s=2 * limit_s)
@@ -80,7 +82,7 @@ class EachCallTrial(TaskTrial[RunReply]):
         return range(1, model_calls(self.reference) + 1)
 
     async def interrupt(self, point: int) -> InterruptedPlay[RunReply] | None:
-        crashes, _ = await self._drill.crash(Interruption.MODEL_CALL, [Play(0, call=point)])
+        crashes, _ = await self._drill.crash(self.interruption, [Play(0, call=point)])
         return self.judge(point, crashes[0]) if crashes else None
 
     def judge(self, point: int, crash: Crash) -> InterruptedPlay[RunReply]:  # noqa: ARG002

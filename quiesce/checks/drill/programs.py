@@ -18,7 +18,7 @@ class DrilledProgramServer(ProgramServerCore):
         self._note_refusal = note_refusal
 
     async def _precopy(self, message: wire.Precopy) -> wire.Report:
-        """Wait for the save points in progress, so that a kill always finds the same ones."""
+        """Wait for the save points in progress, so that a restore always finds the same ones."""
         for run in self._running():
             await run.until_copied()
         return await super()._precopy(message)

@@ -30,7 +30,7 @@ def test_only_lines_that_also_vary_without_a_restore_may_differ(printed, said):
     assert found.removeprefix("the model saw something else in ") == said
 
 
-def test_a_line_that_was_sent_before_the_kill_must_stay_although_it_varies():
+def test_a_line_that_was_sent_before_the_save_must_stay_although_it_varies():
     restored = run("id y", "ok") | run("id z")
     found = first_unexpected(restored, run("id a", "ok"), run("id b", "ok"), saved=1)
     assert found.endswith("call 2: a line of message 1 is 'id y', not 'id z'")
