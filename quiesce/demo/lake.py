@@ -141,7 +141,7 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
         return (await http.post(url, json=body)).raise_for_status().json()
 
     sample = task.get("first_sample", 0) + task.get("generation", 0)
-    lake = {key: task[key] for key in ("seed", "turns") if key in task}
+    lake: dict[str, Any] = {key: task[key] for key in ("seed", "turns") if key in task}
     seen = await post("http://tools/seed", lake)
     history: list[list[Any]] = []  # the move and the reward of each turn
     while not seen["done"]:

@@ -559,7 +559,7 @@ class _Agent:
             timeout_s = None if "max_active_s" in self.options else self.timeout_s
             options = program_options(self.agent, context.root, timeout_s)
             program = ProgramSettings(name=name, **common, **options)
-            app = context.create(ProgramServerCore, program).app
+            app: ControlPlane = context.create(ProgramServerCore, program).app
         else:
             from quiesce.servers.agent.server import AgentServerCore, AgentSettings
             from quiesce.servers.hold.codec_stalls import MAX_STALL_S
