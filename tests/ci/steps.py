@@ -61,7 +61,7 @@ NEW_PYTHON = ".venv-python/ready GYM_PYTHON=$(CURDIR)/.venv-python/bin/python"
 HALF = "--one-in 2"
 CONTAINERS = "quiesce/sandboxes/* tests/terminal/* requirements/terminal.txt"
 CAPTURE = "quiesce/servers/policy/* quiesce/models/*"
-NEMO_GYM = "quiesce/*nemo_gym* tests/nemo_gym/*"
+NEMO_GYM = "quiesce/*nemo_gym* tests/nemo_gym/* tests/assembled/*"
 DEPENDENCIES = "pyproject.toml requirements/test.txt requirements/environments.mk"
 
 STEPS = (
@@ -85,7 +85,7 @@ STEPS = (
         args="--durations 15",
         skips=FULL,
         paths="*transfer_queue* fsm/tables/* fsm/checking/* participants/data_plane/* "
-        "quiesce/demo/* tests/integration/* tests/examples/* examples/grpo/* "
+        "quiesce/demo/* tests/assembled/* tests/integration/* tests/examples/* examples/grpo/* "
         "examples/ray_trainer.py requirements/full.txt",
     ),
     Step(

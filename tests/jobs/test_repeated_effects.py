@@ -77,7 +77,8 @@ async def test_the_forecast_names_what_it_cannot_know(model, tmp_path, capsys):
 async def test_a_start_over_is_logged_and_marked(model, tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
     fails_once = f"mkdir {tmp_path}/once || echo 1"
-    async with Job(tmp_path / "job", agent=drilled_agents.shell, model=model.url) as job:
+    options = {"agent": drilled_agents.shell, "model": model.url, "on_error": "retry"}
+    async with Job(tmp_path / "job", **options) as job:
         groups = await job.play(1, [{"commands": fails_once}, {"commands": "echo 1"}])
     assert [rollout.row["repeated_effects_at"] for [rollout] in groups] == [[0], []]
     assert "p0_g0 starts over" in caplog.text

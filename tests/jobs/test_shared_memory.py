@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from quiesce import FolderStore, Job, JobError, Tool
+from quiesce import FolderStore, Job, JobError, SetupError, Tool
 from tests.jobs import sharing_agents
 from tests.jobs.model import Model, reply_to, until, wait_until
 from tests.jobs.sharing_agents import SIZE
@@ -209,12 +209,13 @@ async def test_finished_rollouts_of_other_groups_are_replayed_in_a_deadlock(new_
     assert not model.repeated
 
 
-async def test_a_rollout_whose_peers_cannot_come_back_is_lost(new_job, model):
+async def test_a_rollout_whose_peers_cannot_come_back_gets_no_reward(new_job, model):
     tasks = [{"way": "barrier", "generation": member, "deadlock_s": 1} for member in range(SIZE)]
     hold(model, "rank")
     await interrupt(new_job(group_size=1), model, lambda job: job.play(1, tasks))
     async with new_job(group_size=1, keep_rollouts=False) as job:
-        assert [it.end for [it] in await job.play(1, tasks)] == ["result", "result", "lost"]
+        with pytest.raises(SetupError, match=r"p2_g0 has no sample.*still_stuck"):
+            await job.play(1, tasks)
 
 
 def test_a_killed_run_replays_finished_samples(model, tmp_path):
