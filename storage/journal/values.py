@@ -121,7 +121,7 @@ def encode_result(result: Any, where: str) -> tuple[Any, str]:
     if result is None or (copy := _json_copy(result)) is not None:
         return result if result is None else copy, ""
     plain = plain_result(result)
-    if isinstance(number := to_builtins(getattr(result, "reward", None)), Real | Decimal):
+    if isinstance(number := to_builtins(getattr(result, "reward", None)), int | Real | Decimal):
         if type(plain) is not dict:  # It has no pickle, so it is stored field by field.
             return encode_result(
                 {**getattr(result, "__dict__", {}), "reward": float(number)}, where
