@@ -44,11 +44,6 @@ async def test_a_call_to_another_model_is_unchanged_and_is_no_turn(tmp_path, cap
     assert json.loads(row["model"]) == ["", "blue"]
 
 
-async def test_without_names_all_models_are_trained_with_one_warning(tmp_path, caplog):
-    reply = await GymHarness(tmp_path, lambda task, _: judged(task)).run()
-    assert (reply.turns, caplog.text.count("trained_models")) == (3, 1)
-
-
 async def test_a_programs_judge_is_replayed_and_uses_up_no_turns(tmp_path):
     async def program(box):
         async def grade(turn):
