@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 if sys.platform == "win32":
     raise ImportError("quiesce does not run on Windows. Use it in WSL 2.")
 
-from quiesce import _moved
 from quiesce.fsm.ports.config import EngineConfig as Config
 from quiesce.fsm.ports.outcome import (
     Aborted,
@@ -47,8 +46,6 @@ from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError, Preempted, RolloutsFailed, SetupError
 from quiesce.util.errors import QuiesceError
 from quiesce.util.importing import missing_extra
-
-_moved.install()
 
 __all__ = [
     "AbortReason",
@@ -202,7 +199,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        if name in _LAZY_MODULES or name in _moved.MOVED:
+        if name in _LAZY_MODULES:
             return importlib.import_module(f"{__name__}.{name}")
         if name in _LAZY_NAMES:
             try:

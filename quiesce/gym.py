@@ -1,13 +1,11 @@
 """The agent, policy and resource servers that run rollouts, and the participant that saves them.
 
 `Gym`, `GymServer` and `GymCoordinator` run in the trainer. The servers need the extra `server`.
-`NemoGymActor` and `checkpointed` are older names of `GymCoordinator` and
-`checkpointed_nemo_server`.
 """
 
 from typing import TYPE_CHECKING, Any
 
-from quiesce.participants.gym.client.actor import GymCoordinator, NemoGymActor, start_actor
+from quiesce.participants.gym.client.actor import GymCoordinator, start_actor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol.ends import Outage
@@ -15,10 +13,7 @@ from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from quiesce.util.importing import missing_extra
 
 if TYPE_CHECKING:
-    from quiesce.integrations.nemo_gym.wrapping import (
-        checkpointed,
-        checkpointed_nemo_server,
-    )
+    from quiesce.integrations.nemo_gym.wrapping import checkpointed_nemo_server
     from quiesce.replay.steps import StepFailed, step
     from quiesce.sandboxes.program.server import Finished, ProgramServer
     from quiesce.servers.agent.server import AgentServer
@@ -36,7 +31,6 @@ __all__ = [
     "GymCoordinator",
     "GymServer",
     "HttpSink",
-    "NemoGymActor",
     "Outage",
     "PauseRoutes",
     "PolicyServer",
@@ -46,7 +40,6 @@ __all__ = [
     "RunRequest",
     "SessionCodec",
     "StepFailed",
-    "checkpointed",
     "checkpointed_nemo_server",
     "receiving",
     "serve",
@@ -64,7 +57,6 @@ _SERVERS = {
     "ResourceServer": "servers.resource.server",
     "SessionCodec": "servers.resource.options",
     "StepFailed": "replay.steps",
-    "checkpointed": "integrations.nemo_gym.wrapping",
     "checkpointed_nemo_server": "integrations.nemo_gym.wrapping",
     "receiving": "servers.policy.sink",
     "serve": "servers.serve",

@@ -12,9 +12,7 @@ from typing import Any
 
 from attrs import field, frozen
 
-from quiesce.util.errors import BadValue as BadValue  # noqa: PLC0414  # Pickles name it here.
 from quiesce.util.errors import QuiesceError
-from quiesce.util.errors import _rebuilt as _rebuilt  # noqa: PLC0414  # Pickles name it here.
 from quiesce.util.logs import plain
 
 

@@ -40,8 +40,6 @@ class ChangeNotifier:
         event, self._event = self._event, asyncio.Event()
         event.set()
 
-    heard, ring = next_event, notify  # released names, which trainers reach through `rl.bell`
-
 
 class DispatchGate:
     """Controls whether work may be sent. An open gate can still exclude some servers.

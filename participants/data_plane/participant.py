@@ -13,7 +13,6 @@ from attrs import field, frozen
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
 from quiesce.fsm.ports.store import Fence, Location, PartWriter, RestoredRecords, SavedPart
-from quiesce.participants.data_plane import plane as port
 from quiesce.participants.data_plane.encoding import encode_chunk
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.packed import (
@@ -45,9 +44,6 @@ from quiesce.participants.data_plane.records import (
 )
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.util.logs import logger
-
-# Pickles from earlier releases look these names up in this module.
-Barrier, CaptureSink, check_row = port.Barrier, port.CaptureSink, port.check_row
 
 T = TypeVar("T")
 Versions = Mapping[str, Mapping[str, Hashable]]  # by partition and key

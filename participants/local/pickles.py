@@ -14,6 +14,7 @@ from attrs import frozen
 
 from quiesce.participants.local import libraries
 from quiesce.participants.local.fingerprints import Fingerprint, attributes, sorted_attributes
+from quiesce.storage.upgrade import moved
 
 Named = Mapping[str, object]
 _MAX_COMPARED = 10_000_000  # objects
@@ -40,7 +41,7 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-class _Unpickler(pickle.Unpickler):
+class _Unpickler(moved.Unpickler):
     """An unpickler that resolves names to the live objects in `outside`."""
 
     def __init__(self, data: bytes, outside: Named) -> None:

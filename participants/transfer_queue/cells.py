@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import Tag
 from quiesce.participants.data_plane.tokens import Chunk, ChunkSpan, TokenSpans
+from quiesce.storage.upgrade import moved
 
 PACKED = "_quiesce_packed"
 CHUNKS = "_quiesce_tokens"
@@ -107,7 +108,7 @@ def encode(cell: RowCell | ChunkCell) -> bytes:
 
 def decode(data: bytes) -> tuple[Any, ...]:
     """Unpickle the fields of a stored row or block of token ids. The first is its key."""
-    fields: tuple[Any, ...] = pickle.loads(data)
+    fields: tuple[Any, ...] = moved.loads(data)
     return fields
 
 

@@ -6,7 +6,6 @@ never for inspection.
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Collection, Iterable
 from typing import Any
 
@@ -27,6 +26,7 @@ from quiesce.participants.transfer_queue.cells import (
 )
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
 from quiesce.storage.parts.part import verified_chunks
+from quiesce.storage.upgrade import moved
 
 CONTROLLER, UNITS = f"/{CHECKPOINT}/controller_state.pkl", f"/{CHECKPOINT}/simple_storage/su_"
 
@@ -78,4 +78,4 @@ def _cells(saved: SavedPart, indexes: Iterable[int]) -> dict[int, dict[str, Any]
 def _unpickle(saved: SavedPart, entry: FileEntry) -> Any:
     """Unpickle a file from the same bytes whose digest was checked."""
     snapshot = saved.path.parent
-    return pickle.loads(b"".join(verified_chunks(snapshot.parent, snapshot.name, entry)))
+    return moved.loads(b"".join(verified_chunks(snapshot.parent, snapshot.name, entry)))

@@ -17,7 +17,6 @@ import functools
 import hashlib
 import io
 import json
-import pickle
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -41,6 +40,7 @@ from quiesce.participants.data_plane.plane import BATCH_ROWS, SCALAR_TYPES, Row,
 from quiesce.participants.data_plane.records import RowRecord, TypedRecord, parse_content
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE, PrefixTree, TokenSpans
 from quiesce.participants.transfer_queue.cells import MARK, PACKED, PIN, is_packed, tag_names
+from quiesce.storage.upgrade import moved
 
 # The kinds of columns that are not tensors. NOTHING is an empty list.
 OBJECT, NOTHING = "object", "nothing"
@@ -291,7 +291,7 @@ def from_record(record: RowRecord) -> tuple[dict[str, Any], Stored]:
     }
     if record.pickled:
         try:
-            object_tag, objects = pickle.loads(base64.b64decode(record.pickled))
+            object_tag, objects = moved.loads(base64.b64decode(record.pickled))
         except Exception as error:  # A class may be missing here, or raise anything while loading.
             raise ValueError(
                 f"row {record.key!r} holds objects that cannot be unpickled ({error!r})"

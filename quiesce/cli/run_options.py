@@ -31,17 +31,6 @@ def add_run_arguments(parser: argparse.ArgumentParser) -> None:
     _add_program(parser)
     task_files.add_arguments(parser)
     _add_archive(parser)
-    _keep_abbreviations(
-        parser,
-        {
-            "--out": "--o",
-            "--model": "--mo",
-            "--concurrency": "--con",
-            "--check-timeout": "--check-",
-            "--samples": "--sam",
-            "--no-quotes": "--n",
-        },
-    )
 
 
 def add_fork_arguments(parser: argparse.ArgumentParser) -> None:
@@ -62,15 +51,6 @@ def add_fork_arguments(parser: argparse.ArgumentParser) -> None:
     _add_env(group)
     _add_model(parser)
     _add_tools(parser)
-    _keep_abbreviations(parser, {"--say": "--s", "--model": "--m"})
-
-
-def _keep_abbreviations(parser: argparse.ArgumentParser, shortest: dict[str, str]) -> None:
-    """Accept the abbreviations that 0.2.0 did, although newer options begin with them too."""
-    actions = parser._option_string_actions  # Aliases that are added here stay out of the help.
-    for option, abbreviation in shortest.items():
-        for length in range(len(abbreviation), len(option)):
-            actions[option[:length]] = actions[option]
 
 
 def _add_shared(group: argparse._ArgumentGroup, flag: str, *aliases: str, **parsing: Any) -> None:

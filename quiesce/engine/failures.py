@@ -218,14 +218,3 @@ def _failure_reason(outcome: SaveOutcome) -> str:
             f"{outcome.reason.value}: {outcome.detail}" if outcome.detail else outcome.reason.value
         )
     return "it is not known yet whether the snapshot was published"
-
-
-# Former names, which released programs may import.
-OUR_REASONS = TRAINER_REASONS
-OUR_STEPS = TRAINER_STEPS
-OUR_SKIPS = TRAINER_SKIPS
-GOOD_SKIPS = HARMLESS_SKIPS
-WAYS_OUT = ADVICE
-Failures = FailureCounter
-note_last_save = warn_if_skipped
-MOST_NAMED = MAX_NAMED

@@ -161,10 +161,3 @@ def _sample_rollout(job: Workload, draw: random.Random) -> TurnEnds:
 def lognormal_factor(draw: random.Random) -> float:
     """Return a random log-normal factor whose mean is 1."""
     return draw.lognormvariate(-SPREAD * SPREAD / 2, SPREAD)
-
-
-# Former names, which released programs may import.
-Job = Workload
-Rollout = TurnEnds
-scattered = lognormal_factor
-waited_s = mean_pause_delay_s

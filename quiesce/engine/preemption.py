@@ -324,11 +324,3 @@ async def _poll(notice: Notice) -> Any:
     """Poll a notice once. All but a `Signal` run in a thread, because most use the network."""
     result = notice() if isinstance(notice, Signal) else await to_daemon(notice)
     return await result if inspect.isawaitable(result) else result
-
-
-# Former names, which released programs may import.
-Watcher = NoticePoller
-ASK_EVERY_S = POLL_EVERY_S
-LEAST_S = MIN_NOTICE_S
-MOST_S = MAX_NOTICE_S
-SIGNAL_EVERY_S = POLL_EVERY_S

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import functools
-import pickle
 import uuid
 from collections import defaultdict
 from collections.abc import MutableMapping
@@ -16,6 +15,7 @@ from starlette.datastructures import Headers
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.servers.http.asgi import App
+from quiesce.storage.upgrade import moved
 from quiesce.util.importing import import_object
 
 MIN_KEY_CHARS = 8  # A shorter key may occur in another rollout's call by chance.
@@ -90,7 +90,7 @@ class SessionDict:
     def import_session(self, rollout_id: str, state: Any) -> None:
         """Put a rollout's saved entries into the dict."""
         self.drop_session(rollout_id)
-        entries = pickle.loads(base64.b64decode(state["pickle"]))
+        entries = moved.loads(base64.b64decode(state["pickle"]))
         if state["rollout"] in entries:  # A fork has another header.
             entries[rollout_id] = entries.pop(state["rollout"])
         if not state["is_known"] or any(key in self._sessions for key in entries):

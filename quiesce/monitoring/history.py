@@ -158,12 +158,3 @@ def _lines_backwards(path: Path) -> Iterator[bytes]:
             rest.append(first)
             end = begin
         yield b"".join(reversed(rest))
-
-
-# Former names, which released programs may import.
-Told = SnapshotLog
-told_of_snapshots = snapshot_logs
-saving_of = save_entry
-savings = save_entries
-taken_away = deleted_latest_snapshot
-make_room = rotate

@@ -207,10 +207,3 @@ def describe_hold(pause_s: float, not_held: Sequence[str], duration: str) -> str
 def milliseconds(seconds: float) -> str:
     """Format a duration in milliseconds, or in seconds from 10 s on."""
     return f"{seconds * 1e3:,.1f} ms" if seconds < 10 else f"{seconds:,.1f} s"
-
-
-# Former names, which released programs may import.
-Span = TimelineSpan
-Usual = MedianTimings
-recorded = spans_to_json
-read = spans_from_json

@@ -23,7 +23,6 @@ from attrs import asdict
 from quiesce.fsm.ports.outcome import InvariantError, SnapshotRejected, left_out
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import SavedPart
-from quiesce.monitoring.status import status_lines as status_lines  # noqa: PLC0414  released here
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.loader import ListPosition
 from quiesce.participants.controller.participant import Controller, check_index

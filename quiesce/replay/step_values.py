@@ -16,6 +16,7 @@ from quiesce.replay.call_inputs import MAX_VALUES, fields_of, leaves
 from quiesce.replay.thread_jobs import ThreadCancelled
 from quiesce.storage.journal import pickling
 from quiesce.storage.journal.journal import Failure
+from quiesce.storage.upgrade import moved
 from quiesce.util import open_files
 from quiesce.util.errors import QuiesceError
 from quiesce.util.json_values import is_json
@@ -104,9 +105,6 @@ def ending_of(reply: Reply) -> Ending | None:
     if PICKLED not in reply.headers:
         return Ending(json.loads(reply.body))
     try:
-        return Ending(*pickle.loads(reply.body))
+        return Ending(*moved.loads(reply.body))
     except Exception:  # noqa: BLE001  # A class may have moved since.
         return None
-
-
-_new_exception = pickling.new_exception  # The pickles of release 0.4.0 name it here.

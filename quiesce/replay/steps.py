@@ -23,7 +23,6 @@ from typing import Any, ClassVar, ParamSpec, TypeVar, overload
 
 from attrs import define, field
 
-from quiesce._moved import recorded_name
 from quiesce.participants.local import sharing
 from quiesce.participants.local.fingerprints import Given
 from quiesce.replay import call_inputs, step_values
@@ -56,6 +55,7 @@ from quiesce.storage.journal.unrecorded import (
     STEP_FILES_ADVICE,
     Unrecorded,
 )
+from quiesce.storage.upgrade.moved import recorded_name
 from quiesce.util.reply import PICKLED, Reply
 
 P = ParamSpec("P")

@@ -22,7 +22,6 @@ from typing import Any, Protocol
 
 from attrs import define, field
 
-from quiesce._moved import recorded_name
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.local.sharing import thread_frames
 from quiesce.replay.blocking import hold_back
@@ -34,6 +33,7 @@ from quiesce.replay.thread_probe import ThreadProbe
 from quiesce.replay.thread_time import ThreadTime, WorkEnd, as_waker
 from quiesce.storage.journal.journal import JOB_EVENT, Journal
 from quiesce.storage.journal.saved_calls import FUTURE
+from quiesce.storage.upgrade.moved import recorded_name
 from quiesce.util.daemons import without_stop_iteration
 from quiesce.util.reply import Reply
 

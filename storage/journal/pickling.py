@@ -17,6 +17,7 @@ from types import FunctionType, NoneType
 from typing import Any
 
 from quiesce.storage.journal.credentials import known_keys
+from quiesce.storage.upgrade import moved
 
 _SCRIPTS = ("__main__", "__mp_main__")  # A worker runs the script under the second name.
 _SCALARS = frozenset({str, int, float, bool, NoneType})
@@ -115,7 +116,7 @@ def _classes_by_value() -> list[type]:
     return list(getattr(cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_CLASS", ()))
 
 
-class _DefinitionReader(pickle.Unpickler):
+class _DefinitionReader(moved.Unpickler):
     """Loads a class. cloudpickle would give known classes new methods, with copies of globals."""
 
     def __init__(self, definition: bytes, known: list[type]) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import base64
 import json
 import math
-import pickle
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
@@ -30,6 +29,7 @@ from quiesce.storage.journal.tagged_values import (
     tag_scalar,
     untagged,
 )
+from quiesce.storage.upgrade import moved
 from quiesce.util.errors import BadValue
 from quiesce.util.json_values import as_json, is_json, json_key, to_builtins
 from quiesce.util.jsontext import digest_of
@@ -332,4 +332,4 @@ def _pickled(value: Any, dumps: Callable[[Any], bytes | None]) -> str:
 
 
 def _unpickled(text: str) -> Any:
-    return pickle.loads(base64.b64decode(text)) if text else {}
+    return moved.loads(base64.b64decode(text)) if text else {}

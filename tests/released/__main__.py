@@ -41,6 +41,7 @@ Writer = Callable[[Path, Path], None]
 def write_program(earlier: Path, target: Path, scratch: Path) -> None:
     unpack(earlier, program := scratch / "before")
     job = Job.load(program)
+    job.take_upgrade_steps(program)
     if job.before:  # Otherwise it has saved nothing, and the earlier archive tests the same.
         play(job, program, scratch / "now")
         pack(scratch / "now", target)

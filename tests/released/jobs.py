@@ -23,9 +23,9 @@ from typing import Any
 from unittest import mock
 
 from attrs import asdict, field, frozen
-from quiesce.jobs.step_log import read_steps
 
 from quiesce.demo import local_ray
+from quiesce.jobs.reporting.step_log import read_steps
 from quiesce.rollouts import read
 from tests.docs.snippets import prints_as_said
 from tests.fresh import REPOSITORY

@@ -8,12 +8,12 @@ import math
 import uuid
 import zlib
 
-from quiesce.participants.gym.servers.policy.tokens.proof import QUESTION
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
 
 from quiesce.demo.scripted import answer, completion, generation_after
+from quiesce.servers.policy.tokens.proof import QUESTION
 
 PARTIAL_TOKENS = 16
 

@@ -70,6 +70,12 @@ class Job:
         assert killed_at is not None or process.returncode == 0, said
         return said
 
+    def take_upgrade_steps(self, folder: Path) -> None:
+        """Edit the unpacked program as the changelog tells its user to."""
+        for name in self.files:
+            text = (folder / name).read_text()
+            (folder / name).write_text(text.replace("NemoGymActor", "GymCoordinator"))
+
     def on_free_ports(self, folder: Path) -> None:
         free_ones = free_ports(len(self.ports)) if self.ports else []
         for port, free in zip(self.ports, free_ones, strict=True):
@@ -107,6 +113,7 @@ def go_on(archive: Path, folder: Path) -> None:
     """Resume an archived program, and check that its output matches the recorded output."""
     unpack(archive, folder)
     job = Job.load(folder)
+    job.take_upgrade_steps(folder)
     job.on_free_ports(folder)
     printed = job.run(folder, job.command)
     assert prints_as_said(printed, job.prints), f"{printed}\nand not\n{job.prints}"

@@ -13,14 +13,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from quiesce.participants.gym.servers.nemo.sessions import SESSION_ID
-from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings, resource_server
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 from quiesce import Anchor
+from quiesce.integrations.nemo_gym.sessions import SESSION_ID
+from quiesce.integrations.nemo_gym.wrapping import NemoSettings, resource_server
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.names import MANIFEST, records_in, segment_of

@@ -1143,9 +1143,6 @@ class GymCoordinator:
         return [refusal for refusal in refusals.values() if refusal.code != wire.NO_ROUTE]
 
 
-NemoGymActor = GymCoordinator  # the name in 0.1.0, which programs and pickles may use
-
-
 def _countdown(timeout_s: float) -> LeftS:
     """Return a function that gives the seconds left until a deadline that several calls share."""
     now_s = asyncio.get_running_loop().time

@@ -1,67 +1,17 @@
-"""Pickles a session's values to text and back, without copying the server that they refer to.
-
-It also loads pickles of earlier releases, which refer to quiesce's classes by their old modules.
-"""
+"""Pickles a session's values to text and back, without copying the server that they refer to."""
 
 from __future__ import annotations
 
 import base64
-import contextlib
 import io
 import pickle
 from types import MethodType
 from typing import Any
 
 from quiesce.integrations.nemo_gym.inventory import attributes, items
-
-# These were top-level packages. The rest of each module name is unchanged, or listed in `MOVED`.
-TOPS = ("fsm", "participants", "storage")
-MOVED = {
-    "fsm.declared.config": "fsm.ports.config",
-    "fsm.declared.outcome": "fsm.ports.outcome",
-    "fsm.declared.participant": "fsm.ports.participant",
-    "fsm.declared.storing": "fsm.ports.store",
-    "fsm.declared.token": "fsm.ports.token",
-    "participants.barrier": "participants.data_plane.barrier",
-    "participants.conformance": "_testing.conformance",
-    "participants.conformance.barrier": "_testing.conformance.barrier",
-    "participants.conformance.data_plane": "_testing.conformance.data_plane",
-    "participants.conformance.rl_state": "_testing.conformance.rl_state",
-    "participants.conformance.servers": "_testing.conformance.servers",
-    "participants.data_plane": "participants.data_plane.participant",
-    "participants.gym.actor": "participants.gym.client.actor",
-    "participants.gym.client": "participants.gym.client.client",
-    "participants.gym.servers.agent": "_servers.agent.server",
-    "participants.gym.servers.policy": "_servers.policy.server",
-    "participants.gym.servers.resource": "_servers.resource.server",
-    "participants.gym.servers.sessions": "_servers.resource.sessions",
-    "participants.gym.servers.sink": "_servers.policy.sink",
-    "participants.gym.servers.steps": "_replay.steps",
-    "participants.gym.wire": "participants.gym.protocol.wire",
-    "participants.loop_check.check": "_testing.loop_check.check",
-    "participants.loop_check.replies": "storage.journal.model_apis.api",
-    "participants.loop_check.report": "_testing.loop_check.report",
-    "participants.memory": "_testing.memory",
-    "participants.memory_data_plane": "participants.data_plane.memory",
-    "participants.session_check": "_testing.session_check",
-    "participants.transfer_queue.rows": "participants.transfer_queue.participant",
-    "storage.bucket_store": "storage.bucket.store",
-    "storage.memory": "storage.memory.store",
-    "storage.store": "storage.folder.store",
-}
+from quiesce.storage.upgrade import moved
 
 MAX_STEPS = 16  # maximum depth of the path in an error message
-
-
-class Unpickler(pickle.Unpickler):
-    """An unpickler that finds moved classes in their current modules."""
-
-    def find_class(self, module: str, name: str) -> Any:
-        """Look up a pickled class, also if it was saved under a former module name of quiesce."""
-        if module.partition(".")[0] in TOPS:
-            with contextlib.suppress(ImportError, AttributeError):  # or it is the user's own module
-                return super().find_class(f"quiesce.{MOVED.get(module, module)}", name)
-        return super().find_class(module, name)
 
 
 def pickled(values: dict[str, Any], server: Any) -> str:
@@ -100,7 +50,7 @@ class _Pickler(pickle.Pickler):
         return "server" if id(value) in self._left_out else None
 
 
-class _Unpickler(Unpickler):
+class _Unpickler(moved.SessionUnpickler):
     """An unpickler that replaces the server's placeholder with the live server."""
 
     def __init__(self, data: bytes, server: Any) -> None:

@@ -6,7 +6,7 @@ import functools
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar, get_args
+from typing import Any, TypeVar, get_args
 
 import httpx
 from attrs import field, frozen
@@ -46,7 +46,6 @@ from quiesce.util.secrets import (
 
 log = logger("quiesce.gym.nemo")
 S = TypeVar("S")  # a SimpleServer of nemo_gym
-P = ParamSpec("P")
 
 MODELS = "responses_api_models"
 
@@ -134,26 +133,6 @@ class NemoSettings:
 # -- wrapping --------------------------------------------------------------------------------------
 
 
-def _needs_a_class(function: Callable[P, S]) -> Callable[P, S]:
-    """Decorate a function to raise a helpful TypeError unless its first argument is a class.
-
-    That catches a mix-up with `quiesce.local.checkpointed` before Python rejects the arguments.
-    """
-
-    @functools.wraps(function)
-    def checked(*args: P.args, **kwargs: P.kwargs) -> S:
-        """Call the function, or raise TypeError if its first argument is not a class."""
-        if args and not isinstance(args[0], type):
-            raise TypeError(
-                f"checkpointed_nemo_server takes a NeMo Gym server class, not {args[0]!r:.80}. To "
-                "record the methods of a local environment, use quiesce.local.checkpointed."
-            )
-        return function(*args, **kwargs)
-
-    return checked
-
-
-@_needs_a_class
 def checkpointed_nemo_server(
     stock: type[S],
     *,
@@ -231,9 +210,6 @@ def checkpointed_nemo_server(
     metaclass: Any = type(stock)
     subclass: type[S] = metaclass(stock.__name__, (stock,), own | copied)
     return subclass
-
-
-checkpointed = checkpointed_nemo_server  # the name in 0.1.0, which programs and pickles may use
 
 
 def _checked(sessions: Iterable[str]) -> str | tuple[str, ...]:

@@ -10,9 +10,9 @@ from typing import Any
 
 from attrs import define, field
 
-from quiesce._moved import present_name
 from quiesce.replay.other_hosts import on_loop
 from quiesce.storage.journal.journal import Failure
+from quiesce.storage.upgrade.moved import present_name
 from quiesce.util.daemons import to_daemon
 from quiesce.util.reply import Reply, reply_headers
 

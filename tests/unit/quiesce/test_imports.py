@@ -62,14 +62,3 @@ def test_a_lazy_name_comes_from_its_module(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_an_unknown_name_is_an_attribute_error() -> None:
     assert not hasattr(quiesce, "rolouts")
-
-
-@pytest.mark.parametrize("methods", [("step",), ("reset", "step")])
-def test_the_wrong_checkpointed_points_to_the_right_one(methods: tuple[str, ...]) -> None:
-    with pytest.raises(TypeError, match=r"use quiesce\.local\.checkpointed"):
-        quiesce.gym.checkpointed(*methods)
-
-
-def test_the_older_names_in_gym_are_aliases() -> None:
-    assert quiesce.gym.NemoGymActor is quiesce.gym.GymCoordinator
-    assert quiesce.gym.checkpointed is quiesce.gym.checkpointed_nemo_server

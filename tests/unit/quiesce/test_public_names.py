@@ -33,8 +33,8 @@ PUBLIC = {
     ),
     "quiesce.gym": (
         "AgentServer Finished Gym GymServer HttpSink GymCoordinator PolicyServer ProgramServer "
-        "ResourceServer RunReply RunRequest SessionCodec StepFailed checkpointed receiving serve "
-        "start_actor step PauseRoutes Outage NemoGymActor checkpointed_nemo_server"
+        "ResourceServer RunReply RunRequest SessionCodec StepFailed receiving serve "
+        "start_actor step PauseRoutes Outage checkpointed_nemo_server"
     ),
     "quiesce.harbor": "checked_tasks tasks terminus_2",
     "quiesce.local": "LocalJob LocalRollouts Provenance checkpointed play recorded",

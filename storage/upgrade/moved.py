@@ -1,13 +1,16 @@
-"""Keeps the former names of moved modules importable, for released programs and for pickles."""
+"""Finds quiesce's classes and functions by the names that stored pickles and journals give them."""
 
 from __future__ import annotations
 
-import importlib.util
-import sys
+import contextlib
+import io
+import pickle
 from functools import reduce
-from importlib.machinery import ModuleSpec
-from types import ModuleType
+from typing import Any
 
+_ACTOR = "participants.gym.client.actor"
+_NEMO = "integrations.nemo_gym.wrapping"
+_PLANE = "participants.data_plane"
 _POLICY = "participants.gym.servers.policy"
 # Journals name functions by these former modules, as version 0.3.0 did.
 _RECORDED = {
@@ -55,7 +58,7 @@ _RECORDED = {
     "jobs.worker_monitor": "jobs.workers.worker_monitor",
 }
 # Each former name and the present one, both below `quiesce`. A package takes its modules along.
-MOVED = {
+_MOVED = {
     **_RECORDED,
     "batch.line_file": "storage.disk.line_file",
     "blocking": "_engine.blocking",
@@ -116,9 +119,59 @@ _MOVED_SINCE = {
     "storage.journal.scanning": "util.scanning",
     "storage.journal.trained_models": "models.trained_models",
 }
+# What has left its module or was renamed, under the name that this module has now.
+_MOVED_NAMES = {
+    f"quiesce.{old}": f"quiesce.{new}"
+    for old, new in {
+        "fsm.ports.outcome.BadValue": "util.errors.BadValue",
+        "fsm.ports.outcome.QuiesceError": "util.errors.QuiesceError",
+        "fsm.ports.outcome._rebuilt": "util.errors._rebuilt",
+        f"{_NEMO}.checkpointed": f"{_NEMO}.checkpointed_nemo_server",
+        f"{_PLANE}.participant.Barrier": f"{_PLANE}.plane.Barrier",
+        f"{_PLANE}.participant.CaptureSink": f"{_PLANE}.plane.CaptureSink",
+        f"{_PLANE}.participant.check_row": f"{_PLANE}.plane.check_row",
+        f"{_ACTOR}.NemoGymActor": f"{_ACTOR}.GymCoordinator",
+        "replay.step_values._new_exception": "storage.journal.pickling.new_exception",
+    }.items()
+}
+# The first build had these at the top level. Their modules kept their names, except those below.
+_FIRST_PACKAGES = ("fsm", "participants", "storage")
+_FIRST_MODULES = {
+    "fsm.declared.config": "fsm.ports.config",
+    "fsm.declared.outcome": "fsm.ports.outcome",
+    "fsm.declared.participant": "fsm.ports.participant",
+    "fsm.declared.storing": "fsm.ports.store",
+    "fsm.declared.token": "fsm.ports.token",
+    "participants.barrier": "participants.data_plane.barrier",
+    "participants.conformance": "_testing.conformance",
+    "participants.conformance.barrier": "_testing.conformance.barrier",
+    "participants.conformance.data_plane": "_testing.conformance.data_plane",
+    "participants.conformance.rl_state": "_testing.conformance.rl_state",
+    "participants.conformance.servers": "_testing.conformance.servers",
+    "participants.data_plane": "participants.data_plane.participant",
+    "participants.gym.actor": "participants.gym.client.actor",
+    "participants.gym.client": "participants.gym.client.client",
+    "participants.gym.servers.agent": "_servers.agent.server",
+    "participants.gym.servers.policy": "_servers.policy.server",
+    "participants.gym.servers.resource": "_servers.resource.server",
+    "participants.gym.servers.sessions": "_servers.resource.sessions",
+    "participants.gym.servers.sink": "_servers.policy.sink",
+    "participants.gym.servers.steps": "_replay.steps",
+    "participants.gym.wire": "participants.gym.protocol.wire",
+    "participants.loop_check.check": "_testing.loop_check.check",
+    "participants.loop_check.replies": "storage.journal.model_apis.api",
+    "participants.loop_check.report": "_testing.loop_check.report",
+    "participants.memory": "_testing.memory",
+    "participants.memory_data_plane": "participants.data_plane.memory",
+    "participants.session_check": "_testing.session_check",
+    "participants.transfer_queue.rows": "participants.transfer_queue.participant",
+    "storage.bucket_store": "storage.bucket.store",
+    "storage.memory": "storage.memory.store",
+    "storage.store": "storage.folder.store",
+}
 _TO_PRESENT = [
     {f"quiesce.{old}": f"quiesce.{new}" for old, new in moves.items()}
-    for moves in (MOVED, _MOVED_SINCE)
+    for moves in (_MOVED, _MOVED_SINCE)
 ]
 _TO_RECORDED = [
     {f"quiesce.{new}": f"quiesce.{old}" for old, new in moves.items()}
@@ -145,30 +198,26 @@ def _renamed(module: str, names: dict[str, str]) -> str:
     return names.get(package, "") + module.removeprefix(package)
 
 
-class _AliasImporter:
-    """Redirects the import of a moved module's old name to the same module at its new name."""
+class Unpickler(pickle.Unpickler):
+    """An unpickler that finds what has moved. Every stored pickle has to be loaded with it."""
 
-    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        """Claim the import if `name` is the former name of a module, and otherwise return None."""
-        present = present_name(name)
-        if present == name or importlib.util.find_spec(present) is None:
-            return None
-        return ModuleSpec(name, self)  # type: ignore[arg-type]
-
-    def create_module(self, _: ModuleSpec) -> None:
-        # None makes Python create a placeholder, which `exec_module` replaces.
-        return None
-
-    def exec_module(self, placeholder: ModuleType) -> None:
-        """Replace the placeholder in `sys.modules` with the module from its new location."""
-        name = placeholder.__name__
-        sys.modules[name] = importlib.import_module(present_name(name))
+    def find_class(self, module: str, name: str) -> Any:
+        module = present_name(module)
+        if present := _MOVED_NAMES.get(f"{module}.{name}"):
+            module, _, name = present.rpartition(".")
+        return super().find_class(module, name)
 
 
-def install() -> None:
-    """Make moved modules importable by their old names.
+class SessionUnpickler(Unpickler):
+    """The unpickler of NeMo Gym's sessions, which may also name the first build's packages."""
 
-    The import hook goes first in `sys.meta_path`. Otherwise Python would load a second copy of a
-    moved package's submodule under the old name.
-    """
-    sys.meta_path.insert(0, _AliasImporter())
+    def find_class(self, module: str, name: str) -> Any:
+        if module.partition(".")[0] in _FIRST_PACKAGES:
+            with contextlib.suppress(ImportError, AttributeError):  # or it is the user's own module
+                return super().find_class(f"quiesce.{_FIRST_MODULES.get(module, module)}", name)
+        return super().find_class(module, name)
+
+
+def loads(data: bytes) -> Any:
+    """Load a pickle that any release may have stored."""
+    return Unpickler(io.BytesIO(data)).load()
