@@ -76,7 +76,6 @@ from quiesce.participants.controller.training_rows import (
     Rollbacks,
     assemble,
     keys_by_rollout,
-    with_all_resumptions,
     with_rolled_back,
 )
 from quiesce.participants.data_plane.packed import (
@@ -112,6 +111,7 @@ from quiesce.participants.histories.live import (
     with_plain_rows,
 )
 from quiesce.storage.journal.values import encode_task, task_digest
+from quiesce.storage.upgrade import upgraded
 from quiesce.util.cancellation import CallCanceller
 from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
@@ -637,7 +637,7 @@ class RlController:
 
     async def _training_rows(self, keys: Iterable[str]) -> dict[str, PackedRow]:
         rows = await get_packed(self.plane, TRAIN, keys)
-        rows = {name: with_all_resumptions(row) for name, row in rows.items()}
+        rows = {name: upgraded("training row", row) for name, row in rows.items()}
         # Recompute `rolled_back`, because a row may be older than the latest restore.
         return {name: with_rolled_back(row, self.rollbacks) for name, row in rows.items()}
 

@@ -21,6 +21,7 @@ from quiesce.fsm.tables import ledger as table
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.data_plane.participant import TRAINING_ROW
 from quiesce.participants.gym.protocol.wire import NEEDS_REPAIR, ResultRef
+from quiesce.storage.upgrade import upgraded
 from quiesce.util import strict
 from quiesce.util.json_values import to_builtins
 
@@ -318,7 +319,8 @@ class RolloutLedger:
     @classmethod
     def read(cls, records: Iterable[object], totals: object) -> RolloutLedger:
         """Parse a saved ledger. Raise ValueError for invalid keys or a duplicate rollout."""
-        entries = (strict.read(LedgerEntry, record, "a record of the ledger") for record in records)
+        current = (upgraded("ledger entry", record) for record in records)
+        entries = (strict.read(LedgerEntry, record, "a record of the ledger") for record in current)
         return cls(entries, strict.read(Totals, totals, "the ledger's totals"))
 
     # -- changes, each inside a barrier mutation -------------------------------------------------

@@ -20,7 +20,6 @@ from quiesce.participants.controller.training_rows import (
     digest_by_value,
     with_rolled_back,
 )
-from quiesce.participants.data_plane.joining import with_current_columns
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import (
     PACKED_TYPES,
@@ -35,6 +34,7 @@ from quiesce.participants.data_plane.tokens import TokenSpans
 from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS, RunReply, error_in
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.images import omitted_images, with_images
+from quiesce.storage.upgrade import upgraded
 from quiesce.util.json_values import to_builtins
 
 ROWS_MISSING = "rows_missing"
@@ -70,7 +70,7 @@ async def put_row(
         raise Refused(ROWS_MISSING, f"{reply.rollout_id}: {error.args[0]}") from error
     if any(map(omitted_images, found.values())):
         found = _with_all_images(found, reply)
-    calls = [] if logged else [with_current_columns(found[key]) for key in keys]
+    calls = [] if logged else [upgraded("token row", found[key]) for key in keys]
     try:
         row: dict[str, Any] = (
             {MASKED: reply.end} if reply.is_outage else _call_assemble(assemble, calls, reply)
@@ -117,12 +117,10 @@ def with_repeated_effects(reply: RunReply, entry: LedgerEntry) -> RunReply:
 def end_columns(reply: RunReply, entry: LedgerEntry) -> dict[str, Any]:
     """Return the columns that say how a rollout ended, and how often it began (O2)."""
     error = error_in(reply)
-    # The ledgers of older releases have only `start_overs`.
-    discarded = max(entry.discarded, entry.start_overs)
     return {
         "end": error.kind if error else "result",
         "error": error.message.encode(errors="replace").decode() if error else "",
-        "attempts": 1 + discarded + _lost_journal(reply, entry),
+        "attempts": 1 + entry.discarded + _lost_journal(reply, entry),
         "resampled": entry.resampled,
     }
 

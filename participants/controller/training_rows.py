@@ -64,13 +64,6 @@ def digest_by_value(value: Any, name: str) -> str:
         return digest(as_json(value, name))
 
 
-def with_all_resumptions(row: Row) -> Row:
-    """Return a training row, adding the `..._at` columns that an earlier release lacked."""
-    if "restored_at" not in row:
-        return row
-    return {**row, **{f"{kind}_at": [] for kind in RESUMPTIONS if f"{kind}_at" not in row}}
-
-
 def takes_packed_rows(function: F) -> F:
     """Decorate an `assemble` function that accepts token ids as arrays instead of lists."""
     PACKED_ASSEMBLERS.append(function)

@@ -11,35 +11,7 @@ from quiesce.participants.data_plane.packed import PACKED_TYPES, concatenate
 from quiesce.participants.data_plane.plane import Row
 
 _IMAGE_COLUMNS = ("image_ids", "new_images")  # in a capture row
-_UNKNOWN = {"model": "", "sampling": "{}", "logprobs_mode": ""}  # of an earlier release's call
 _OBJECT_COLUMNS = ("fields", "sampling")  # Each call has a JSON object.
-
-
-def with_current_columns(call: Row) -> Row:
-    """Return a model call's token row, adding the columns that earlier releases lacked.
-
-    A restored rollout can have both old and new rows. Rows that quiesce did not write are returned
-    unchanged.
-    """
-    is_current = _UNKNOWN.keys() <= call.keys()
-    if is_current or not {"choice_lengths", "policy_version"} <= call.keys():
-        return call
-    if "span_versions" in call:
-        return {**_UNKNOWN, **call}
-    version, tokens = call["policy_version"], sum(call["choice_lengths"])
-    return {
-        "finish_reason": "",
-        "incarnation": 0,
-        "min_policy_version": version,
-        "span_versions": [version] * bool(tokens),
-        "span_lengths": [tokens] * bool(tokens),
-        "routed_experts": json.dumps([None] * len(call["choice_lengths"])),
-        "image_ids": "",
-        "new_images": "{}",
-        "fields": "{}",
-        **_UNKNOWN,
-        **call,
-    }
 
 
 def join_calls(calls: Sequence[Row], rollout_id: str) -> dict[str, Any]:

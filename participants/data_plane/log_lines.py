@@ -16,7 +16,7 @@ import msgspec
 
 from quiesce.models.trained_models import model_of
 from quiesce.participants.data_plane import encoding
-from quiesce.participants.data_plane.joining import join_calls, with_current_columns
+from quiesce.participants.data_plane.joining import join_calls
 from quiesce.participants.data_plane.packed import (
     GENERATED,
     PackedRow,
@@ -27,6 +27,7 @@ from quiesce.participants.data_plane.packed import (
 from quiesce.participants.data_plane.plane import CAPTURE, Tag
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.storage.parts.shared_log import id_of, line_of
+from quiesce.storage.upgrade import upgraded
 from quiesce.util.jsontext import loads
 
 JOURNAL = "journal"  # Each line continues its base, and the key names a run.
@@ -164,7 +165,7 @@ def decode_rows(lines: Mapping[str, ParsedLine], ids: Iterable[str]) -> list[Pac
         return {**record["columns"], **encoding.decode_columns(record["packed"], chunks)}
 
     def row(line: ParsedLine) -> PackedRow:
-        calls = [with_current_columns(own_columns(lines[call])) for call in line.calls]
+        calls = [upgraded("token row", own_columns(lines[call])) for call in line.calls]
         return with_packed_lists(join_calls(calls, line.key)) | own_columns(line)
 
     return [row(lines[line_id]) for line_id in ids]

@@ -19,9 +19,10 @@ from quiesce.participants.data_plane import encoding
 from quiesce.participants.data_plane.log_lines import index_name
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import TRAIN, Tag
-from quiesce.participants.data_plane.saved_log import SavedRowLog, positions_name, rows_by_position
+from quiesce.participants.data_plane.saved_log import SavedRowLog, converted_rows
 from quiesce.participants.data_plane.tokens import Chunk
 from quiesce.storage.parts.part import SavedFolder, has_records, reject
+from quiesce.storage.upgrade.files import positions_name
 from quiesce.util.jsontext import loads
 from quiesce.util.logs import logger
 from quiesce.util.strict import BadInput, read
@@ -117,7 +118,7 @@ class SavedRows:
         if self.has(index_name(TRAIN)):
             rows = self.log.rows(partition)
         else:
-            rows = rows_by_position(cast("SavedFolder", self.saved), partition)
+            rows = converted_rows(cast("SavedFolder", self.saved), partition)
         with self._reading_log():
             for key, tag, row, location in rows:
                 yield RowRecord.of(key, loads(tag), row), location

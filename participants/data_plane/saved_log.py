@@ -6,10 +6,9 @@ its sources. So damage to a segment loses only the rows whose lines it has hit.
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterable, Iterator
 from itertools import groupby
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -27,6 +26,7 @@ from quiesce.participants.data_plane.row_index import LoggedRow, read_with_sourc
 from quiesce.storage.format import names
 from quiesce.storage.parts.part import SavedFolder, has_records
 from quiesce.storage.parts.shared_log import LogSegment, Place, scan_saved
+from quiesce.storage.upgrade import files
 
 T = TypeVar("T")
 
@@ -120,46 +120,11 @@ def _by_run(items: Iterable[tuple[str, T]]) -> Iterator[list[T]]:
         yield [value for _, value in group]
 
 
-# -- snapshot schema 2, whose lines name each other by position -----------------------------------
-
-_Position = tuple[str, int, int]  # segment, offset and size
-_decode_head = msgspec.json.Decoder(tuple[str, list[Any], list[_Position], list[_Position]]).decode
-
-
-def positions_name(partition: str) -> str:
-    return f"{partition}_positions"
-
-
-def rows_by_position(saved: SavedFolder, partition: str) -> Iterator[SavedRow]:
-    """Yield the rows of such a snapshot, whose segments the store verifies as whole files."""
-    index = []
-    for record, location in saved.located(positions_name(partition)):
-        (key, tag, *_), position = msgspec.convert(record, tuple[list[Any], _Position])
-        index.append((str(key), (key, tag, position, location)))
-    for run in _by_run(index):
-        positions = [position for _, _, position, _ in run]
-        rows = decode_rows(_read_positions(saved, positions), map(str, positions))
-        for (key, tag, _, location), row in zip(run, rows, strict=True):
+def converted_rows(saved: SavedFolder, partition: str) -> Iterator[SavedRow]:
+    """Yield the rows of a log that has no index of its lines' digests."""
+    log = files.RowsByPosition(saved.located(files.positions_name(partition)), saved.open_file)
+    for run in _by_run((key, (key, *place)) for key, place in log.index.items()):
+        ids = [line_id for _, line_id, _, _ in run]
+        lines = {line_id: ParsedLine(*line) for line_id, line in log.lines(ids).items()}
+        for (key, _, tag, location), row in zip(run, decode_rows(lines, ids), strict=True):
             yield SavedRow(key, tag, row, location)
-
-
-def _read_positions(saved: SavedFolder, positions: Iterable[_Position]) -> dict[str, ParsedLine]:
-    lines: dict[str, ParsedLine] = {}
-    wanted = list(positions)
-    for position in wanted:
-        if str(position) in lines:
-            continue
-        segment, offset, size_bytes = position
-        fd, entry = saved.open_file(segment)
-        with open(fd, "rb") as file:
-            if not 0 <= offset < offset + size_bytes <= entry.size_bytes:
-                raise ValueError(f"a row is outside of {segment}")
-            file.seek(offset)
-            checksum, _, content = file.read(size_bytes).partition(b" ")
-        if checksum != b"%08x" % zlib.crc32(content):
-            raise ValueError(f"a line of {segment} is damaged")
-        head, row, chunks = content.split(b"\t")
-        _, (key, *_), bases, calls = _decode_head(head)
-        lines[str(position)] = ParsedLine(key, list(map(str, calls)), row, chunks)
-        wanted += [*calls, *bases]
-    return lines

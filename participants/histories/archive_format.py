@@ -32,14 +32,14 @@ from quiesce.participants.histories.live import existing_rows
 from quiesce.storage.journal.deltas import Patch, Patcher
 from quiesce.storage.journal.journal import Record
 from quiesce.storage.journal.records import decode_journal, encode_journal
+from quiesce.storage.upgrade import upgraded
 from quiesce.util import jsontext
 
 VERSION = 2
-READABLE_VERSIONS = 1, VERSION
 _IN_REPLY = re.compile(rf'("{PROMPT}": ?\[)([0-9, ]*)\]')
 # This matches the start of a line from `encode_line`, which is all that a search has to parse.
 _HEAD = re.compile(
-    rb'\{"version":[12],"rollout_id":"([^"\\]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
+    rb'\{"version":2,"rollout_id":"([^"\\]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
 )
 _CHECKSUM = re.compile(rb',"crc32":"([0-9a-f]{8})"\}\s*\Z')
 # How much of a line to parse. Each depth includes the previous ones.
@@ -51,7 +51,6 @@ class _Row(msgspec.Struct):
 
     key: str
     columns: dict[str, Any]
-    prompt: Patch = ()  # Version 1 has the prompt's ids here, as a patch of their JSON text.
     packed: dict[str, Any] = {}
 
 
@@ -218,12 +217,12 @@ def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
     if _HEAD.match(line):
         with contextlib.suppress(ValueError):  # msgspec rejects -Infinity and lone surrogates
             return msgspec.json.decode(line, type=kind)  # it skips what `kind` does not have
-    record = jsontext.loads(line)
+    record = upgraded("archived rollout", jsontext.loads(line))
     if not isinstance(record, dict) or "version" not in record:
         raise ValueError(
             "the line is not an archived rollout, which is a JSON object with a 'version' key"
         )
-    if (version := record["version"]) not in READABLE_VERSIONS:
+    if (version := record["version"]) != VERSION:
         raise ValueError(f"it has version {version!r:.20}, and this release reads up to {VERSION}")
     return msgspec.convert(record, kind)
 
@@ -278,8 +277,6 @@ def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:
 
 def _decode_rows(parsed: _WithRows) -> Iterator[tuple[str, Row]]:
     """Yield the key and the token row of each model call of an archived rollout."""
-    prompts, chunks = Patcher(), encoding.decode_chunks(parsed.chunks)
-    for number, row in enumerate(parsed.rows, start=1):
-        if row.prompt:
-            row.columns[PROMPT] = msgspec.json.decode(prompts.text(number, row.prompt))
+    chunks = encoding.decode_chunks(parsed.chunks)
+    for row in parsed.rows:
         yield row.key, row.columns | unpack_row(encoding.decode_columns(row.packed, chunks))

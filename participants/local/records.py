@@ -7,7 +7,7 @@ that they have in common, so a save writes only the new turns.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import reduce
 from typing import Any
 
@@ -15,16 +15,14 @@ import msgspec
 from attrs import field, frozen
 
 from quiesce.fsm.ports.store import PartWriter, RestoredRecords, SavedPart
-from quiesce.participants.local import older_formats
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import Label, LocalHistory
 from quiesce.storage.journal.records import decode_journal, encode_journal
 from quiesce.storage.journal.session_state import SessionStates
+from quiesce.storage.upgrade import local_histories
 from quiesce.util import strict
 
 PARTS, SCHEDULE = "journal_parts", "schedule"
-# What earlier releases wrote in place of `PARTS`.
-OLDER_PARTS, WHOLE_HISTORIES = "history_parts", "histories"
 
 
 @frozen
@@ -58,9 +56,11 @@ def name_in(record: Mapping[str, Any]) -> str:
 
 def decode_history(record: Mapping[str, Any], before: LocalHistory | None = None) -> LocalHistory:
     """Decode a stored history, or a part that continues `before`. Raises ValueError."""
-    if "journal" not in record:
-        return older_formats.from_part(record, before)
-    history = _decoded(record)
+
+    def earlier_entries() -> Any:
+        return encode_journal(before.journal, binary=True)["entries"] if before else ()
+
+    history = _decoded(local_histories.with_journal(record, earlier_entries))
     return history if before is None else before.followed_by(history)
 
 
@@ -132,7 +132,8 @@ class StoredHistories:
 
     def _read(self, saved: SavedPart) -> None:
         """Load a snapshot's history parts and join them, so that the next save can share them."""
-        located = [(_Part(p.number, _decoded(p.history)), at) for p, at in _parts_in(saved, PARTS)]
+        in_order = _in_order(saved.located(PARTS))
+        located = [(_Part(part.number, _decoded(part.history)), at) for part, at in in_order]
         for part, _ in located:
             self._parts.setdefault(part.history.name, []).append(part)
         self.histories = {
@@ -144,13 +145,13 @@ class StoredHistories:
         )
 
 
-def _parts_in(saved: SavedPart, file: str) -> list[tuple[_StoredPart, Any]]:
-    """Read the saved increments of all histories, oldest first, each with its file location.
+def _in_order(records: Iterable[tuple[Any, Any]]) -> list[tuple[_StoredPart, Any]]:
+    """Parse the saved increments of all histories, oldest first, each with its file location.
 
     Raises:
         ValueError: An increment is missing or repeated.
     """
-    located = [(msgspec.convert(record, _StoredPart), at) for record, at in saved.located(file)]
+    located = [(msgspec.convert(record, _StoredPart), at) for record, at in records]
     located.sort(key=lambda pair: pair[0].number)
     counts = Counter[str]()
     for part, _ in located:
@@ -168,21 +169,14 @@ def read(saved: SavedPart) -> tuple[StoredHistories, Schedule]:
     Raises:
         ValueError: A record is invalid or missing.
     """
-    stored, older = StoredHistories(), dict[str, LocalHistory]()
+    stored = StoredHistories()
     schedule = strict.read(Schedule, saved.document(SCHEDULE), f"{SCHEDULE}.json")
-    if _has_file(saved, WHOLE_HISTORIES):
-        complete = map(older_formats.from_complete_record, saved.records(WHOLE_HISTORIES))
-        stored.histories = {history.name: history for history in complete}
-    elif _has_file(saved, OLDER_PARTS):
-        for part, _ in _parts_in(saved, OLDER_PARTS):
-            name = name_in(part.history)
-            older[name] = decode_history(part.history, older.get(name))
-        stored.histories = older
-    else:
+    if (converted := local_histories.parts_in(saved)) is None:
         stored._read(saved)
+        return stored, schedule
+    histories: dict[str, LocalHistory] = {}  # The next snapshot can share none of their parts.
+    for part, _ in _in_order((record, None) for record in converted):
+        name = name_in(part.history)
+        histories[name] = decode_history(part.history, histories.get(name))
+    stored.histories = histories
     return stored, schedule
-
-
-def _has_file(saved: SavedPart, name: str) -> bool:
-    """Return whether this participant saved a file whose name begins with `name`."""
-    return any(file.path.rpartition("/")[2].startswith(name) for file in saved.files())

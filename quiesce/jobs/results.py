@@ -26,17 +26,11 @@ from quiesce.storage.journal.values import (
     plain_task,
     without_pickle,
 )
+from quiesce.storage.upgrade import upgraded
 from quiesce.util.errors import BadValue
 from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
-_END_COLUMNS = {
-    "end": "result",
-    "error": "",
-    "attempts": 1,
-    "resampled": 0,
-    "clock_lag_s": 0,
-}  # Older rows lack them.
 
 
 @define
@@ -84,7 +78,7 @@ class Rollout:
     def of(
         cls, row: Row, task: Mapping[str, Any], failed_reward: FailedReward | None = None
     ) -> Rollout:
-        row = {**_END_COLUMNS, **row}
+        row = dict(upgraded("rollout row", row))
         failed_reward = failed_reward or FailedReward()
         failed_reward.note(row.get("reward", 0.0))
         result = decode_result(json.loads(row["result"]), row.get(training_rows.PICKLE, ""))

@@ -17,7 +17,7 @@ from time import time_ns  # the real one: patches leave this package alone
 from types import FrameType
 from typing import Literal
 
-from attrs import define, evolve
+from attrs import evolve
 from msgspec import Struct
 
 from quiesce.storage.journal.journal import Beginning, Reads
@@ -27,6 +27,7 @@ from quiesce.storage.journal.readings import (
     readings_before,
     readings_in,
 )
+from quiesce.storage.upgrade.replays import SteppedClock
 
 ClockKind = Literal["active", "real"]
 Source = Callable[[], int]  # returns a monotonic time, in nanoseconds
@@ -79,7 +80,7 @@ class ThreadClock:
         self.span_us = beginning.at_us
         self.epoch_ns = (beginning.wall_us - beginning.at_us) * 1000
         self._source = source
-        self._old = _SteppedClock(beginning, saved) if saved.looks else None
+        self._old = SteppedClock(beginning, saved) if saved.looks else None
         self._new: list[Reading] = []
         self.repeat(saved)
         self.last_ns = beginning.at_us * 1000
@@ -205,7 +206,7 @@ class ThreadClock:
         self._offset_ns = at_ns - self._source()
         return at_ns
 
-    def _show(self, old: _SteppedClock) -> int:
+    def _show(self, old: SteppedClock) -> int:
         self.epoch_ns = (old.wall_us - old.at_us) * 1000
         return self._set(old.at_us * 1000)
 
@@ -225,33 +226,6 @@ class RealClock(ThreadClock):
 
     def known_ns(self) -> int:
         return self._source()
-
-
-@define(init=False)
-class _SteppedClock:
-    """Repeats the clock of releases up to 0.3.0: a microsecond for each read, and saved jumps."""
-
-    at_us: int
-    wall_us: int
-    reads: int
-    _jumps: dict[int, tuple[int, int]]
-
-    def __init__(self, beginning: Beginning, saved: Reads) -> None:
-        self.at_us = beginning.at_us
-        self.wall_us = beginning.wall_us
-        self.reads = 0
-        self._jumps = {number: (at_us, wall_us) for number, at_us, wall_us in saved.ticks}
-
-    def set(self, at_us: int, wall_us: int) -> None:
-        self.at_us = max(at_us, self.at_us)
-        self.wall_us = wall_us
-
-    def read(self) -> _SteppedClock:
-        self.reads += 1
-        self.set(self.at_us + 1, self.wall_us + 1)
-        if self.reads in self._jumps:
-            self.set(*self._jumps[self.reads])
-        return self
 
 
 def _place_of(reader: FrameType) -> str:

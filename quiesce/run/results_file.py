@@ -17,9 +17,11 @@ from quiesce.jobs.errors import JobError
 from quiesce.jobs.reporting.scores import DAMAGED
 from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.merge import join_names
-from quiesce.run.rollout_result import NEWER_COLUMNS, PROVENANCE, RolloutResult
+from quiesce.run.rollout_result import PROVENANCE, RolloutResult
 from quiesce.run.summary import BatchSummary, printed
 from quiesce.storage.disk.line_file import LineFile
+from quiesce.storage.upgrade import upgraded
+from quiesce.storage.upgrade.records import result_lacks_columns
 from quiesce.util.logs import logger
 
 log = logger("quiesce.run")
@@ -112,7 +114,7 @@ class ResultsFile:
             flaws: list[int] = []
             has_retries = False
             for data, results in read_tasks(self._file, summary.samples, IndexSet(), flaws.append):
-                self._lacks_columns |= b'"crc32":' not in data
+                self._lacks_columns |= result_lacks_columns(data)
                 if is_retried(results):
                     has_retries = True
                 else:
@@ -427,8 +429,7 @@ def _line_with_checksum(result: object) -> bytes:
 def _with_newer_columns(line: bytes) -> bytes:
     result = msgspec.json.decode(line)
     result.pop("crc32", None)
-    missing = {name: value for name, value in NEWER_COLUMNS.items() if name not in result}
-    return _line_with_checksum(result | missing)
+    return _line_with_checksum(upgraded("result", result))
 
 
 def _has_reward(results: Sequence[RolloutResult]) -> bool:

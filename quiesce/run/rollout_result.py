@@ -10,7 +10,8 @@ import msgspec
 
 from quiesce.jobs.launching.user_code import is_same_code
 from quiesce.jobs.reporting.scores import OUTAGE_ENDS
-from quiesce.participants.gym.protocol.ends import LOST, TASK_ERROR
+from quiesce.participants.gym.protocol.ends import TASK_ERROR
+from quiesce.storage.upgrade.records import end_of_result
 
 MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back", "server_error")
 # The columns that say what was measured, with their keys in the summary and their printed labels.
@@ -18,18 +19,6 @@ PROVENANCE = {
     "model": ("models", "model"),
     "sampling": ("sampling", "sampling"),
     "agent_digest": ("agent_digests", "agent code"),
-}
-# The columns that earlier releases did not write, with their values for such lines.
-NEWER_COLUMNS = {
-    "end": "",
-    "attempts": 1,
-    "resampled": 0,
-    "replies": 0,
-    "truncated_replies": 0,
-    "clock_lag_s": 0,
-    "marks": "",
-    **dict.fromkeys(MARKS, False),
-    **dict.fromkeys(PROVENANCE, ""),
 }
 # Retries and rescoring change these marks, so they follow from other columns and are not stored.
 DERIVED_MARKS = ("failed", "started_over", "resampled")
@@ -70,9 +59,7 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     result: str = "null"
 
     def __post_init__(self) -> None:
-        if not self.end:  # 0.2.0 told an outage only by its text.
-            failure = LOST if self.error.startswith("Given up: ") else "failed"
-            self.end = failure if self.failed else "result"
+        self.end = self.end or end_of_result(self.status, self.error)
         # A failed verifier is an error to report, although its reward still counts in the mean.
         if not self.failed and (error := self.verifier_field("verifier_error")):
             self.status = "failed"

@@ -26,7 +26,6 @@ from quiesce.run import results_file
 from quiesce.run.agent_errors import AgentErrors, without_secrets
 from quiesce.run.collector import ResultCollector
 from quiesce.run.console import Console, open_console
-from quiesce.run.misread import MisreadTasks
 from quiesce.run.progress import StatusLine
 from quiesce.run.results_file import ResultsFile
 from quiesce.run.saved_files import FOLDER_ID_FILE, SavedFiles
@@ -37,6 +36,7 @@ from quiesce.run.task_files import TaskFile
 from quiesce.run.task_files.overview import TaskOverview
 from quiesce.run.task_log import TaskLog
 from quiesce.storage.folder.store import FolderStore
+from quiesce.storage.upgrade.tasks import MisreadTasks
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import counted, logger
 

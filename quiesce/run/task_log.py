@@ -1,8 +1,7 @@
 """The tasks of a run: read from the user's file as they are needed, and logged when they start.
 
 The log is what a later start compares the file with, and where unfinished tasks are read from.
-A line is `[index, object, checksum]`, so that damage is not taken for a change of the file. Release
-0.3.0 wrote no checksum, and only the object if no task before it in the file had yet to start.
+A line is `[index, object, checksum]`, so that damage is not taken for a change of the file.
 """
 
 from __future__ import annotations
@@ -13,23 +12,22 @@ import os
 import re
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import chain, count, islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from quiesce.jobs.errors import JobError
 from quiesce.participants.gym.protocol.merge import join_names
-from quiesce.run.misread import MisreadTasks, was_misread
 from quiesce.run.results_file import IndexSet
 from quiesce.run.selection import ChosenTasks, line_of
 from quiesce.run.task_files import Task, TaskFile, TaskFileError
 from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.journal.values import EncodedTask, without_pickle
-from quiesce.util.jsontext import loads
+from quiesce.storage.upgrade.tasks import MisreadTasks, parse_unchecked
 from quiesce.util.logs import logger
 
 FILE = "started.jsonl"
-_WITH_INDEX = re.compile(rb"\[([0-9]+),(\{.*\})(,[0-9]+)?\]\n")
+_LINE = re.compile(rb"\[([0-9]+),(\{.*\}),[0-9]+\]\n")
 
 
 class _Location(NamedTuple):
@@ -86,7 +84,7 @@ class TaskLog:
         for line in self._log.lines():
             index = self._note_line(line, offset)
             if index not in self._out_of_order:
-                self._compare(index, _advance(tasks, index), _parse(line)[1])
+                self._compare(index, _advance(tasks, index), _parse(line, index)[1])
             if index in finished:
                 self.finish(index)
             offset += len(line)
@@ -196,8 +194,7 @@ class TaskLog:
 
     def _note_line(self, line: bytes, offset: int) -> int:
         """Remember where a line of the log has its task, and return that task's index."""
-        given, task = _parse(line)
-        index = self._first_unstarted if given is None else given
+        index, task = _parse(line, self._first_unstarted)
         location = _Location(offset + line.index(b"{"), len(task), self._started)
         self._started += 1
         self._unfinished[index] = location
@@ -220,23 +217,16 @@ class TaskLog:
             return
         before = without_pickle(json.loads(logged))
         now = without_pickle(json.loads(line))
-        # A task that an earlier release has started continues with the values that it had then.
-        earlier = task.earlier_reading()
         # Nothing has changed if only the order of the fields differs.
-        different = [
-            key
-            for key in before | now
-            if _text(before, key) not in (_text(now, key), _text(earlier.fields, key))
-        ]
-        if changed := [key for key in different if not was_misread(before, earlier, key)]:
+        different = [key for key in before | now if _text(before, key) != _text(now, key)]
+        as_json = task.as_json().fields
+        if changed := self.misread.unexplained(index, before, different, as_json, task.corrected):
             key = changed[0]
             raise self._make_error(
                 f"{os.fspath(self._tasks.path)}, {task.where}: task {index} has changed since it "
                 f"started, in {join_names(map(repr, changed))}. It had {_text(before, key):.80}, "
                 f"and now has {_text(now, key):.80}."
             )
-        if different:
-            self.misread.add(index, earlier)
 
     def _make_missing_error(self, index: int) -> JobError:
         count = sum(1 for _ in self._tasks)
@@ -276,20 +266,19 @@ def _log_line(index: int, task: bytes) -> bytes:
     return b"[%b,%d]\n" % (content, zlib.crc32(content))
 
 
-def _parse(line: bytes) -> tuple[int | None, bytes]:
-    """Return an intact line's index, if it has one, and its task's object."""
-    found = _WITH_INDEX.fullmatch(line)
-    return (int(found[1]), found[2]) if found else (None, line[:-1])
+def _parse(line: bytes, first_unstarted: int) -> tuple[int, bytes]:
+    """Return an intact line's index and its task's object."""
+    if found := _LINE.fullmatch(line):
+        return int(found[1]), found[2]
+    converted = parse_unchecked(line, first_unstarted)
+    assert converted is not None
+    return converted
 
 
 def _is_intact(line: bytes) -> bool:
-    if (found := _WITH_INDEX.fullmatch(line)) and found[3]:
+    if found := _LINE.fullmatch(line):
         return line == _log_line(int(found[1]), found[2])
-    try:
-        loads(line)
-    except ValueError:
-        return False
-    return bool(found) or (line.startswith(b"{") and line.endswith(b"\n"))
+    return parse_unchecked(line, 0) is not None
 
 
 def _advance(tasks: Iterator[tuple[int, Task]], index: int) -> Task | None:
@@ -305,9 +294,11 @@ def accept_changes(folder: Path, lines: Mapping[int, bytes]) -> None:
 
     def updated(log: LineFile) -> Iterator[bytes]:
         logged = IndexSet()
-        in_order = (index for index in count() if index not in logged)
-        for given, task in map(_parse, log.lines()):
-            index = next(in_order) if given is None else given
+        first_unstarted = 0
+        for line in log.lines():
+            while first_unstarted in logged:
+                first_unstarted += 1
+            index, task = _parse(line, first_unstarted)
             logged.add(index)
             yield _log_line(index, lines.get(index, task).rstrip())
 

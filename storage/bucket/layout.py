@@ -24,6 +24,7 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
+from quiesce.storage.upgrade.files import bucket_layout
 
 DATA = re.compile(r"data/([0-9]{6,12})/(?:[0-9a-f]{64}|[0-9a-f-]{1,64}\.(?:tail|pack|layout))")
 _MAX_JSON_BYTES = 16 * LIMIT_BYTES
@@ -71,10 +72,10 @@ def encode_layout(layout: Layout) -> bytes:
 def read_layout(bucket: Bucket, manifest: Manifest) -> Layout:
     """Download a snapshot's layout. Raises `SnapshotRejected` if it is damaged, or OSError."""
     name = layout_name(manifest.fence, manifest.files)
-    if (data := bucket.read(name)) is None:  # Earlier releases made one object of each file.
+    if (data := bucket.read(name)) is None:
         return {
-            file.sha256: [Extent(data_name(manifest.fence, file.sha256), 0, file.size_bytes)]
-            for file in manifest.files
+            digest: [Extent(data_name(manifest.fence, name), offset, size_bytes)]
+            for digest, (name, offset, size_bytes) in bucket_layout(manifest.files).items()
         }
     try:
         text = gzip.GzipFile(fileobj=io.BytesIO(data)).read(_MAX_JSON_BYTES)

@@ -213,11 +213,6 @@ def segment_of(path: str) -> tuple[str, int] | None:
     return (match[1], int(match[2])) if match else None
 
 
-def index_name(records: str) -> str:
-    """Return the name of the index in which earlier releases list these records' files."""
-    return f"{records}.index.jsonl"
-
-
 def records_in(file: str) -> str | None:
     """Return the name of the collection that a file holds or indexes, or None for other files."""
     match = _SEGMENT.fullmatch(file)

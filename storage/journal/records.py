@@ -29,11 +29,10 @@ from quiesce.storage.journal.journal import (
     Resumption,
 )
 from quiesce.storage.journal.unrecorded import Unrecorded
+from quiesce.storage.upgrade import upgraded
 from quiesce.util.reply import Reply
 
 VERSION = 3
-# Version 1 did not record the order of replies. Version 2 is version 3 without excerpts.
-READABLE_VERSIONS = (2, VERSION)
 OLDER_FORM = (
     f"the journal has an unsupported version (this release reads 2 to {VERSION}). "
     "Restore it with the release that wrote it, or start in a new folder"
@@ -151,7 +150,8 @@ def decode_journal(
     Raises:
         ValueError: The data is damaged, or has a version that this release does not read.
     """
-    if data.get("version") not in READABLE_VERSIONS:
+    data = upgraded("journal", data)
+    if data.get("version") != VERSION:
         raise ValueError(OLDER_FORM)
     try:
         saved, earlier = msgspec.convert(data, _Journal), earlier[: kept[0]]
@@ -173,8 +173,7 @@ def decode_journal(
             saved.forks,
             saved.resumptions,
             earlier,
-            # Earlier releases stored no kind. Of their rollouts, only programs have no seed.
-            saved.kind or ("loop" if seed else "program"),
+            saved.kind,
             saved.handovers,
             saved.unrecorded,
             saved.suspects,
@@ -318,6 +317,7 @@ class _Entry(Struct, gc=False):
 class _Journal(Struct, gc=False):
     """The schema of the data that `encode_journal` returns."""
 
+    kind: Kind
     beginning: tuple[str, int, int]
     entries: list[_Entry]
     events: tuple[Event, ...]
@@ -326,7 +326,6 @@ class _Journal(Struct, gc=False):
     task: str = ""
     forks: tuple[Fork, ...] = ()
     resumptions: tuple[Resumption, ...] = ()
-    kind: Kind | None = None
     handovers: tuple[Handover, ...] = ()
     unrecorded: tuple[Unrecorded, ...] = ()
     suspects: str = ""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NoReturn, Self
@@ -23,8 +23,8 @@ from quiesce.storage.disk.durable import CancellableLock, begin_writeback
 from quiesce.storage.disk.tree import run_all, run_parallel
 from quiesce.storage.format import names
 from quiesce.storage.parts import log_index
+from quiesce.storage.upgrade.files import index_name, indexed_records
 from quiesce.util.jsontext import appender, line, loads, strict_loads
-from quiesce.util.strict import BadInput, read
 
 _TRIAL_LINK = ".trial"
 Data = bytes | bytearray | memoryview
@@ -97,14 +97,6 @@ class HashingWriter:
         self._hash.update(data)
         self._size_bytes += len(data)
         self._buffer = bytearray()  # A profiler may hold a frame with a view of the old one.
-
-
-@frozen
-class Segment:
-    """A line of an earlier release's index. `dead` has the `[offset, length]` of obsolete lines."""
-
-    file: str
-    dead: tuple[tuple[int, int], ...]
 
 
 class _PartFile(HashingWriter):
@@ -385,8 +377,10 @@ class SavedFolder:
         folder, slash, collection = name.rpartition("/")
         logs = self._logs_in(folder + slash)
         if collection not in logs.collections:
-            for file, dead in self._plain_files(name).items():
-                yield from self._records(file, dead)
+            if f"{self._part}/{index_name(name)}" in self._entries:
+                yield from indexed_records(self._snapshot, self._part, name, self._records)
+            else:
+                yield from self._records(f"{name}.jsonl")
             return
         for file, edges in logs.collections[collection].items():
             try:
@@ -422,24 +416,6 @@ class SavedFolder:
             heads.setdefault(path[: path.rfind("/") + 1], {})[log] = path
         return heads
 
-    def _plain_files(self, name: str) -> dict[str, dict[int, int]]:
-        """Return the files that hold the records saved under `name`, and the lines to skip in each.
-
-        Those lines, given as {offset: length}, are records that were later replaced or deleted.
-        """
-        if f"{self._part}/{names.index_name(name)}" not in self._entries:
-            return {f"{name}.jsonl": {}}
-        found = {}
-        for number, (data, _) in enumerate(list(self._records(names.index_name(name))), start=1):
-            try:
-                segment = read(Segment, data, f"line {number}")
-            except BadInput as error:
-                where = f"{self._part}/{names.index_name(name)}"
-                raise SnapshotRejected(self._snapshot, where, str(error)) from error
-            file = name[: name.rfind("/") + 1] + segment.file  # Segments are next to their index.
-            found[file] = dict(segment.dead)
-        return found
-
     def open_file(self, file: str) -> tuple[int, FileEntry]:
         """Return a descriptor for reading one of the part's files, and its entry."""
         entry = self._entry(file)
@@ -447,15 +423,12 @@ class SavedFolder:
         with durable.closing(durable.open_below(self._root, (self._snapshot, *folders))) as folder:
             return durable.open_file(name, folder), entry
 
-    def _records(
-        self, file: str, dead: Mapping[int, int] | None = None
-    ) -> Iterator[tuple[Any, Location]]:
-        """Yield a file's records and locations, skipping the `dead` lines ({offset: length})."""
-        entry, offset, left = self._entry(file), 0, dict(dead or {})
+    def _records(self, file: str) -> Iterator[tuple[Any, Location]]:
+        """Yield a file's records and locations."""
+        entry = self._entry(file)
+        offset = 0
         for number, text in enumerate(_lines(self._content(entry)), start=1):
             begin, offset = offset, offset + len(text) + 1
-            if left and left.pop(begin, None) == offset - begin:
-                continue
             try:
                 # The fast parser suffices, because quiesce wrote this and the digest is checked.
                 yield loads(text), Location(entry.path, begin, offset - begin)
@@ -463,9 +436,6 @@ class SavedFolder:
                 raise SnapshotRejected(
                     self._snapshot, f"{entry.path}:{number}", str(error)
                 ) from error
-        if left:
-            why = f"its index names {len(left)} lines that are not there"
-            raise SnapshotRejected(self._snapshot, entry.path, why)
 
     def document(self, name: str) -> Any:
         """Return the value in `<name>.json`."""
@@ -491,7 +461,7 @@ class SavedFolder:
 
 def has_records(saved: SavedPart, name: str) -> bool:
     """Return whether `saved.records(name)` exists. Raises `SnapshotRejected`."""
-    files = f"{name}.jsonl", names.index_name(name)
+    files = f"{name}.jsonl", index_name(name)
     if not isinstance(saved, SavedFolder):
         return any(entry.path.endswith(f"/{file}") for entry in saved.files() for file in files)
     if any(f"{saved._part}/{file}" in saved._entries for file in files):

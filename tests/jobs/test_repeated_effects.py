@@ -6,10 +6,10 @@ from functools import partial
 
 from quiesce import Job, Tool
 from quiesce.cli import main
-from quiesce.participants.controller.training_rows import with_all_resumptions
 from quiesce.run.results_file import ResultsFile
 from quiesce.run.rollout_result import RolloutResult
 from quiesce.run.summary import BatchSummary
+from quiesce.storage.upgrade import upgraded
 from tests.jobs import drilled_agents, stateful_agents
 from tests.jobs.agents import TOOL
 from tests.jobs.model import served, until, wait_until
@@ -117,6 +117,6 @@ def test_results_and_rows_of_an_earlier_release_get_the_new_columns(tmp_path):
     others = {"attempts": 1, "marks": "", "server_error": False, "crc32": lines[0]["crc32"]}
     assert lines[0] == old | marks | unknown | counts | others
     assert [line["ran_again"] for line in lines] == [False, False, True]
-    row = with_all_resumptions({"restored_at": [2]})
+    row = upgraded("training row", {"restored_at": [2]})
     assert (row["restored_at"], row["ran_again_at"], row["repeated_effects_at"]) == ([2], [], [])
     assert row["regenerated_at"] == []

@@ -12,8 +12,8 @@ from starlette.responses import JSONResponse, Response
 from quiesce import Job, cli
 from quiesce.models.sampling import checked_sampling
 from quiesce.participants.controller.training_rows import assemble
-from quiesce.participants.data_plane.joining import with_current_columns
 from quiesce.participants.gym.protocol import wire
+from quiesce.storage.upgrade import upgraded
 from tests.gym_world import GymHarness
 from tests.harness.model import ANY_PATH, MockModel
 
@@ -180,7 +180,7 @@ async def test_a_call_of_an_earlier_release_has_no_parameters(tmp_path):
     body = {"messages": MESSAGES, **OWN}
     sent, reply, current = await one_call(tmp_path, "/v1/chat/completions", body)
     released = {name: current[name] for name in current.keys() - {"sampling", "logprobs_mode"}}
-    row = assemble([with_current_columns(released), current], reply)
+    row = assemble([upgraded("token row", released), current], reply)
     assert (sent, json.loads(row["sampling"])) == (body, [{}, OWN])
 
 

@@ -10,7 +10,7 @@ from quiesce import Job, JobError, cli
 from quiesce.jobs.checks.model_check import ModelCheck
 from quiesce.models.trained_models import TrainedModels
 from quiesce.participants.controller.training_rows import assemble
-from quiesce.participants.data_plane.joining import with_current_columns
+from quiesce.storage.upgrade import upgraded
 from tests.gym_world import GymHarness
 from tests.program_world import DictSandbox, ProgramServerHarness, saved_at
 
@@ -40,7 +40,7 @@ async def test_a_call_to_another_model_is_unchanged_and_is_no_turn(tmp_path, cap
 
     released, current = world.sink.rows.values()
     del released["model"]
-    row = assemble([with_current_columns(released), current], reply)
+    row = assemble([upgraded("token row", released), current], reply)
     assert json.loads(row["model"]) == ["", "blue"]
 
 

@@ -20,7 +20,8 @@ from quiesce.participants.gym.saved.chunked_records import (
     parse_increment,
 )
 from quiesce.storage.journal.journal import Entry, Journal, Record
-from quiesce.storage.journal.records import OLDER_FORM, VERSION, decode_journal
+from quiesce.storage.journal.records import OLDER_FORM, decode_journal
+from quiesce.storage.upgrade import upgraded
 from quiesce.util import strict
 
 
@@ -148,8 +149,9 @@ def read_part(read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Re
 def read_runs(read: Read) -> dict[str, SavedRun]:
     """Read the saved runs from journals.jsonl. Raises ValueError."""
     lines = list(_decode_journals(read))
-    # Lines of earlier releases may hold credentials and whole prompts, so they are written again.
-    outdated = {name for name, _, saved, _ in lines if saved.journal["version"] != VERSION}
+    # Lines that need a conversion may hold credentials, so they are written again.
+    journals = ((name, saved.journal) for name, _, saved, _ in lines)
+    outdated = {name for name, data in journals if upgraded("journal", data) is not data}
     return {
         saved.rollout_id: SavedRun(
             rollout_id=saved.rollout_id,

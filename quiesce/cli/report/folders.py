@@ -355,7 +355,7 @@ class _Reader:
             error=self._folder.shortened(found.history.error or "") if found else "",
             turns=logged.turns,
             generated_tokens=logged.tokens or (found and found.tokens) or 0,
-            repeated_effects=logged.repeated_effects or "repeated_effects" in logged.marks,
+            repeated_effects="repeated_effects" in logged.marks,
             resampled=logged.resampled,
             replies=logged.replies,
             truncated_replies=logged.truncated_replies,

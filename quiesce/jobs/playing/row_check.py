@@ -15,6 +15,7 @@ from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.protocol import ends
+from quiesce.storage.upgrade import upgraded
 
 _NO_LOGPROBS = "logprobs"  # in the column `missing`
 
@@ -101,10 +102,7 @@ class RowCheck:
 
 
 def _is_lost(row: Row) -> bool:
-    # Earlier releases stored some of these as the agent's or the task's failure.
-    error = row.get("error") or ""
-    was_misfiled = error.startswith("UncapturedModelCall:") or ends.end_of(error) in ends.OUTAGES
-    return row.get("end") == ends.LOST or was_misfiled
+    return upgraded("row's end", row).get("end") == ends.LOST
 
 
 def _gaps_of(row: Row) -> list[str]:

@@ -19,6 +19,7 @@ import msgspec
 from quiesce.jobs.results import Group, Rollout
 from quiesce.participants.controller.marks import count_replies, marks_of
 from quiesce.storage.disk.line_file import LineFile, open_inheriting
+from quiesce.storage.upgrade import upgraded
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
 
@@ -31,7 +32,6 @@ class LoggedRollout(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         replies: How many replies have a finish reason, including those of discarded failures.
-        repeated_effects: The only mark that earlier releases logged.
     """
 
     id: str
@@ -40,7 +40,6 @@ class LoggedRollout(msgspec.Struct, omit_defaults=True):
     turns: int = 0
     tokens: int = 0
     resampled: int = 0
-    repeated_effects: bool = False
     marks: tuple[str, ...] = ()
     replies: int = 0
     truncated_replies: int = 0
@@ -174,7 +173,7 @@ def read_steps(root: Path) -> list[LoggedStep]:
     with contextlib.suppress(FileNotFoundError), (root / FILE).open("rb") as lines:
         for line in lines:
             try:
-                new = msgspec.convert(json.loads(line), LoggedStep)
+                new = msgspec.convert(upgraded("logged step", json.loads(line)), LoggedStep)
             except ValueError:  # A crash has torn it.
                 continue
             if new.is_evaluation:

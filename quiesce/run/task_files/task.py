@@ -49,8 +49,8 @@ class Task:
         """Return the task with the text of each cell of a workbook instead of its value."""
         return Task(self.where, {**self.fields, **self.texts}, self.corrected)
 
-    def earlier_reading(self) -> Task:
-        """Return the task as release 0.4.0 read it, with only JSON values."""
+    def as_json(self) -> Task:
+        """Return the task with only JSON values, and with the text of each cell of a workbook."""
         return Task(self.where, readable(self.with_texts().fields), self.corrected)
 
 

@@ -52,7 +52,7 @@ def _sample(tasks: Iterator[Task], share: float) -> list[dict[str, Any]]:
     size_bytes = 0
     with contextlib.suppress(TaskFileError):  # It is raised when the run reaches that line.
         for task in tasks:
-            sample.append(task.earlier_reading().fields)
+            sample.append(task.as_json().fields)
             size_bytes += len(_encode(sample[-1]))
             if size_bytes > share * SAMPLE_BYTES or len(sample) > share * SAMPLE_TASKS:
                 break

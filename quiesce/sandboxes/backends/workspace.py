@@ -43,12 +43,12 @@ from quiesce.sandboxes.backends.restore_plan import (
     is_private,
     mtime_only_changes,
 )
+from quiesce.storage.upgrade import upgraded
 from quiesce.util.daemons import to_daemon
 
 T = TypeVar("T")
 Chunk = tuple[str, int, int]  # path, number, length
-# The format of a state's value and its pages. Format 1 has no `origin` and no `removed`.
-VERSION = 2
+VERSION = 2  # of a state's value and its pages
 BATCH_BYTES, BATCH_ITEMS = 1 << 24, 4096  # limits per request
 MAX_BYTES = 1 << 32
 MAX_SCANS = 5  # the most scans to try while files vanish or change as they are read
@@ -479,12 +479,12 @@ class Workspace:
             return msgspec.json.decode(contents.get(digest), type=kind)
 
         try:
-            value = msgspec.convert(state.value, _Value)
-            if value.version not in (1, VERSION):
+            value = msgspec.convert(upgraded("sandbox state", state.value), _Value)
+            if value.version != VERSION:
                 raise ValueError(f"its version is {value.version}, and this release has {VERSION}")
             pages = [read(digest, dict[str, Node]) for digest in value.pages]
-            origin = read(value.origin, _SetupRecord) if value.version > 1 else None
-            removed = read(value.removed, list[str]) if value.version > 1 else []
+            origin = read(value.origin, _SetupRecord) if value.origin else None
+            removed = read(value.removed, list[str]) if value.removed else []
         except (ValueError, KeyError) as error:
             raise StateRejected(f"this sandbox cannot read the saved files: {error}") from None
         differing = origin.image.items() ^ self._origin.image.items() if origin else set()

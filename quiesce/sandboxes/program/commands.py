@@ -5,23 +5,20 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from itertools import takewhile
 from typing import Literal
 
 from quiesce.sandboxes.program.recorded_history import RecordedHistory
 from quiesce.sandboxes.program.runs import ProgramRun
 from quiesce.sandboxes.program.saver import Saver
-from quiesce.storage.journal.journal import Entry, ReplayMismatch
-from quiesce.storage.journal.program_journal import SHELL
+from quiesce.storage.journal.journal import ReplayMismatch
+from quiesce.storage.upgrade.replays import check_no_process_was_left
 from quiesce.util.reply import Reply
 
 COMMAND_BYTES = 1 << 21  # limit per record; the shell stand-in sends at most half as much output
 RUN_BYTES, ENTRY_BYTES = 1 << 28, 1 << 10  # limit for a run's records; minimum charge per record
 SHOWN_CHARS = 60  # characters of a command that the log shows
-# Matches the last output frames of a command that left processes running. Only snapshots of older
-# releases contain them, because their save points did not wait for such processes to end.
-_LEFT = re.compile(rb"p \d+\n([^\n]{1,200})[^\n]*?x \d+\n-?\d+\Z")
 
 # Tells the shell stand-in how to run a command. "record" records its output. "setup" does too, and
 # the shells that it starts also ask for a mode. "unrecorded" just runs it.
@@ -51,7 +48,7 @@ class ShellCommands:
                 and (printed := recorded.command(entry.digest)) is not None
             ):
                 self._setup_outputs[entry.digest] = printed
-        _check_no_process_was_left(entries)
+        check_no_process_was_left(entries)
 
     async def decide(self, arguments: bytes) -> bytes | CommandMode:
         """Return the command's recorded output, or a mode that says how to run it.
@@ -117,17 +114,6 @@ class ShellCommands:
     def has_room(self) -> bool:
         """Whether another command may be recorded. The hard cap is twice RUN_BYTES per run."""
         return self._remaining_bytes > -RUN_BYTES
-
-
-def _check_no_process_was_left(entries: Iterable[Entry]) -> None:
-    """Raise ReplayMismatch if a saved command left background processes running."""
-    for entry in entries:
-        printed = entry.outcome if entry.server == SHELL else None
-        if isinstance(printed, Reply) and (left := _LEFT.search(printed.body[-4096:])):
-            names = left[1].decode(errors="replace")
-            raise ReplayMismatch(
-                f"a restore would lose processes that the program left running ({names})"
-            )
 
 
 def digest_of(arguments: bytes) -> str:

@@ -60,7 +60,6 @@ from quiesce.servers.http.asgi import encoded
 from quiesce.servers.runs import call_errors, outages
 from quiesce.servers.runs.call_errors import Kind
 from quiesce.servers.runs.calls import (
-    DELAYED,
     READ_TIMEOUT,
     TIMEOUT_S,
     UNSENDABLE,
@@ -93,6 +92,7 @@ from quiesce.storage.journal.journal import (
 )
 from quiesce.storage.journal.unrecorded import CONNECTION, EVENT, Unrecorded
 from quiesce.storage.journal.websocket_calls import PIPELINED
+from quiesce.storage.upgrade.replays import DELAYED
 from quiesce.util.logs import logger
 from quiesce.util.reply import UNCOMPRESSED, Reply, parse_unsigned
 

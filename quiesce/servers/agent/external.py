@@ -14,7 +14,7 @@ from contextvars import Context
 from typing import Any
 
 import httpx
-from attrs import evolve, frozen
+from attrs import frozen
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends
@@ -27,14 +27,12 @@ from quiesce.servers.runs.outages import (
     describe_reply,
     is_unsupported,
 )
-from quiesce.storage.journal.journal import STEP, Entry, Record, as_unused
 from quiesce.storage.journal.saved_calls import UNTRAINED_CALL
 from quiesce.storage.journal.unrecorded import EVENT, PROCESS, Unrecorded
 from quiesce.util.reply import Reply
 
 _WHAT = "plays an episode that has its own processes"
-_ACTIONS = Unrecorded(PROCESS, _WHAT), Unrecorded(EVENT, _WHAT)
-_RELEASED_STEP = "episode.event"  # under which release 0.2.0 recorded all that an episode did
+ACTIONS = Unrecorded(PROCESS, _WHAT), Unrecorded(EVENT, _WHAT)
 # The event loop holds tasks weakly, and a cancelled episode still has to clean up.
 _TASKS: set[asyncio.Task[None]] = set()
 
@@ -74,7 +72,7 @@ class ExternalEpisode:
 
     async def result(self) -> Any:
         """Play the episode, and return its result. The loop calls this."""
-        for action in _ACTIONS:  # This prevents the warning, which would have no remedy.
+        for action in ACTIONS:  # This prevents the warning, which would have no remedy.
             self._run.journal.note_unrecorded(action)
         self._run.mark_unreplayable(_WHAT)
         task = self._run.loop.create_task(self._play(), context=Context())
@@ -154,23 +152,3 @@ class ExternalEpisode:
 
 def _content_type(headers: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
     return (("content-type", headers.get("content-type", "application/json")),)
-
-
-def migrated(record: Record) -> Record:
-    """Convert the journal of an episode that release 0.2.0 saved. Return any other as it is."""
-    if record.unrecorded or not any(map(_is_released_step, record.entries)):
-        return record
-    return evolve(record, entries=tuple(map(_migrated_call, record.entries)), unrecorded=_ACTIONS)
-
-
-def _is_released_step(entry: Entry) -> bool:
-    return entry.route == _RELEASED_STEP and entry.server == STEP
-
-
-def _migrated_call(entry: Entry) -> Entry:
-    if not _is_released_step(entry):
-        return entry
-    event = json.loads(entry.outcome.body) if isinstance(entry.outcome, Reply) else {}
-    if "reply" in event:
-        return evolve(entry, route=UNTRAINED_CALL, digest=event["digest"])
-    return as_unused(entry)

@@ -97,6 +97,7 @@ from quiesce.storage.journal.records import decode_journal
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.unrecorded import DIVERGED, STEP_CHANGE, rerun_reason, side_effect
 from quiesce.storage.journal.values import decode_task
+from quiesce.storage.upgrade.replays import with_episode_calls
 from quiesce.util import open_files
 from quiesce.util.logs import logger
 from quiesce.util.parsing import check_choice
@@ -278,7 +279,8 @@ class AgentServerCore(RunServer[LoopRun]):
         signals.install()
         if self._settings.sources:
             clocks.install(plan.journal.beginning.seed if plan.journal else "")
-        return evolve(plan, journal=plan.journal and external.migrated(plan.journal)).with_way()
+        journal = plan.journal and with_episode_calls(plan.journal, external.ACTIONS)
+        return evolve(plan, journal=journal).with_way()
 
     def _replace(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
         """Let another run take over from one that has diverged, if that can save any turns."""

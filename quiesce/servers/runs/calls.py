@@ -44,7 +44,6 @@ READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
 TIMEOUT_S = "quiesce_timeout_s"  # the extension of a request that holds its client's read timeout
 FAILED_GENERATIONS = 3  # the attempts of one call, before its agent gets the error
 UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a line break in a header; no retry helps
-DELAYED = "DelayedByOutage"  # in older journals: the loop abandoned a call during its retries
 _FINAL = ("Timeout", UNSENDABLE)
 _FAILED = frozenset({wire.GENERATION_FAILED, wire.REPLY_INCOMPLETE})
 _NOT_GENERATED = _FAILED | {wire.PARKED, wire.GENERATION_ABORTED}

@@ -19,7 +19,6 @@ from quiesce.replay.other_hosts import is_model_path
 from quiesce.servers.runs import call_errors
 from quiesce.servers.runs.call_errors import verdict_on
 from quiesce.servers.runs.calls import (
-    DELAYED,
     UNSENDABLE,
     Outcome,
     error_code_of,
@@ -27,6 +26,7 @@ from quiesce.servers.runs.calls import (
 )
 from quiesce.storage.journal.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.storage.journal.unrecorded import NEW_SESSIONS
+from quiesce.storage.upgrade.replays import DELAYED
 from quiesce.util import open_files
 from quiesce.util.json_values import json_of, mapping
 from quiesce.util.reply import UNPARSABLE, Reply

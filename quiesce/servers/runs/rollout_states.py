@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -19,7 +18,8 @@ from quiesce.storage.journal.journal import Journal, Record, other_models
 from quiesce.storage.journal.records import encode_journal
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.unrecorded import side_effect
-from quiesce.storage.journal.values import encode_result, task_digest, without_pickle
+from quiesce.storage.journal.values import encode_result, task_digest
+from quiesce.storage.upgrade.replays import task_as_begun
 from quiesce.util.jsontext import digest_of
 
 # The places where a call in flight can be. A call that waits at the gate counts as parked (H5).
@@ -49,9 +49,7 @@ class ServerRun:
         mark_dirty: Callable[[str], None],
     ) -> None:
         self.rollout_id, self.run, self.lineage = request.rollout_id, request.run, request.lineage
-        self.task = request.task
-        if journal.task and journal.task == json.dumps(plain := without_pickle(request.task)):
-            self.task = plain  # Up to release 0.4.0 its agent got this, and made its calls with it.
+        self.task = task_as_begun(request.task, journal.task)
         self.task_digest = task_digest(request.task)
         self.journal, self._mark_dirty = journal, partial(mark_dirty, request.rollout_id)
         self.in_flight: dict[int, str] = {}  # the place of each call in flight, by its number

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 
 from quiesce.controller import Trajectory, trajectories, trajectory
-from quiesce.participants.data_plane.joining import with_current_columns
+from quiesce.storage.upgrade import upgraded
 from tests.unit.participants.controller.token_rows import (
     GROWING,
     Call,
@@ -45,7 +45,7 @@ def test_rows_of_the_last_release_give_the_same_trajectory():
 def test_a_restored_rollout_may_begin_with_rows_of_the_last_release():
     captured = [Call(prompt, [ids]).captured(n) for n, (prompt, ids) in enumerate(GROWING)]
     captured[0] = {name: captured[0][name] for name in RELEASED_COLUMNS}
-    made = trajectory(assembled(list(map(with_current_columns, captured))))
+    made = trajectory(assembled([upgraded("token row", call) for call in captured]))
     assert (made, made.policy_versions) == (trajectory(row(*GROWING)), [4, 5, 5, 5, 6])
 
 

@@ -38,7 +38,7 @@ def test_cells_keep_their_values_and_have_a_text(files):
     tasks = list(files.write("t.xlsx", content))
     assert repr([task.fields["task"] for task in tasks[2:]]) == repr([*cells][2:])
     texts = [task["task"] for task in files.read("t.xlsx", content, "--column-type task=text")]
-    assert texts == [task.earlier_reading().fields["task"] for task in tasks] == [*cells.values()]
+    assert texts == [task.as_json().fields["task"] for task in tasks] == [*cells.values()]
     for_command = evolve(files.write("t.xlsx", content), cells_as_text=True)
     assert [task.fields["task"] for task in for_command] == texts
 

@@ -53,7 +53,7 @@ def test_a_value_keeps_its_type_and_has_the_text_of_earlier_releases(files, kind
     tasks = list(files.write("t.parquet", parquet(table)))
     own = table.to_pylist(maps_as_pydicts="strict")
     assert repr([task.fields for task in tasks]) == repr(own)
-    assert [task.earlier_reading().fields["v"] for task in tasks] == [value, None, value] * 300
+    assert [task.as_json().fields["v"] for task in tasks] == [value, None, value] * 300
 
 
 def test_lists_of_a_fixed_size_are_lists(files) -> None:

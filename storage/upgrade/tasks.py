@@ -1,16 +1,37 @@
-"""Lets a run continue whose started tasks were misread by release 0.3.0 or an earlier one."""
+"""Lets a run continue whose tasks an earlier release has logged, and perhaps read differently.
+
+Release 0.3.0 misread some fields of task files, and 0.4.0 turned every value into JSON.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from quiesce.run.task_files import Task
+from quiesce.util.jsontext import loads
 from quiesce.util.logs import counted
+
+_WITHOUT_CHECKSUM = re.compile(rb"\[([0-9]+),(\{.*\})\]\n")
+
+
+def parse_unchecked(line: bytes, next_index: int) -> tuple[int, bytes] | None:
+    """Return the index and the task in a line of `started.jsonl`, or None if it is damaged.
+
+    Release 0.3.0 wrote no checksum, and no index for the first task that had yet to start, which is
+    `next_index`.
+    """
+    try:
+        loads(line)
+    except ValueError:
+        return None
+    if found := _WITHOUT_CHECKSUM.fullmatch(line):
+        return int(found[1]), found[2]
+    return (next_index, line[:-1]) if line.startswith(b"{") and line.endswith(b"\n") else None
 
 
 class MisreadTasks:
@@ -29,9 +50,33 @@ class MisreadTasks:
         self.redrawn: dict[int, str] = {}
         self._hashes: dict[int, str] = {}  # of the right fields
 
-    def add(self, index: int, task: Task) -> None:
-        self.unfinished[index] = task.fields
-        self._hashes[index] = _hash(task.fields)
+    def unexplained(
+        self,
+        index: int,
+        logged: Mapping[str, Any],
+        changed: Collection[str],
+        as_json: dict[str, Any],
+        corrected: Collection[str],
+    ) -> list[str]:
+        """Return the fields that the user has changed. If there are none, note a misread task.
+
+        Args:
+            logged: The task as it started.
+            changed: The fields that differ from it now.
+            as_json: The task as it is now, with only JSON values. If it started with those, it
+                continues with them.
+            corrected: The fields that release 0.3.0 left out, left empty, or left as JSON text.
+        """
+        different = [key for key in changed if _text(logged, key) != _text(as_json, key)]
+        edited = [
+            key
+            for key in different
+            if key not in corrected or not _was_misread(logged.get(key), as_json[key])
+        ]
+        if different and not edited:
+            self.unfinished[index] = as_json
+            self._hashes[index] = _hash(as_json)
+        return edited
 
     def note_drawn(self, index: int) -> None:
         if index in self.unfinished:
@@ -64,11 +109,12 @@ class MisreadTasks:
             )
 
 
-def was_misread(before: Mapping[str, Any], task: Task, key: str) -> bool:
-    """Return whether a correction of the reader explains why a field differs from `before`."""
-    return key in task.corrected and (
-        before.get(key) in ("", None) or _decoded(before[key]) == _decoded(task.fields[key])
-    )
+def _text(fields: Mapping[str, Any], key: str) -> str | None:
+    return json.dumps(fields[key], sort_keys=True) if key in fields else None
+
+
+def _was_misread(logged: Any, value: Any) -> bool:
+    return logged in ("", None) or _decoded(logged) == _decoded(value)
 
 
 def _decoded(value: Any) -> Any:
