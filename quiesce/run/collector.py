@@ -216,7 +216,7 @@ class ResultCollector(ResultSink):
         except KeyError:  # The rollout starts over when its row is built.
             return set()
         used = (call for call in calls.values() if SENT_MODEL in call or self._collects_tokens)
-        names = {str(call.get("model", "")) for call in used}
+        names = {str(call["model"]) for call in used if "model" in call}
         trained = self.rl.settings.trained
         are_right = all(map(trained.includes, names)) if trained.names else len(names) < 2
         return set() if are_right else names

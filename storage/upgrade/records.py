@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from itertools import dropwhile
+from operator import not_
 from typing import Any
 
 Plain = Mapping[str, Any]
@@ -119,6 +121,16 @@ def token_row_with_spans(call: Plain) -> Plain:
 def token_row_with_model(call: Plain) -> Plain:
     """A restored rollout joins old and new rows, which must have the same columns."""
     return _with_defaults(call, _MODEL_COLUMNS) if _is_token_row(call) else call
+
+
+def known_models(row: Plain) -> list[str]:
+    """Return the model of each call of a training row, except those that 0.2.0 may have captured.
+
+    Their empty name means that it is unknown, and not that the agent has named no model.
+    """
+    models: list[str] = json.loads(row.get("model", "[]"))
+    restored_at = max(row.get("restored_at", ()), default=0)
+    return [*dropwhile(not_, models[:restored_at]), *models[restored_at:]]
 
 
 def training_row_with_marks(row: Plain) -> Plain:

@@ -10,6 +10,7 @@ from itertools import groupby, pairwise
 from quiesce.jobs.errors import JobError
 from quiesce.models.trained_models import TrainedModels, matches
 from quiesce.participants.data_plane.plane import Row
+from quiesce.storage.upgrade.records import known_models
 from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
@@ -42,7 +43,8 @@ class ModelCheck:
     def check_unambiguous(self, rows: Iterable[Row]) -> None:
         """Raise JobError if a rollout has called several models, and none is named as trained."""
         for row in () if self.trained.names else rows:
-            if len(models := _models(row, "model")) > 1 and not _has_versions_of_one(row):
+            calls = known_models(row)
+            if len(models := set(calls)) > 1 and not _has_versions_of_one(calls, row):
                 raise JobError(
                     f"{row['rollout']} has called the models {sorted(models)}, and all would be "
                     "trained on, even a judge or a simulated user. Name those that you train in "
@@ -71,12 +73,12 @@ def describe_mismatch(unused: Collection[str], called: Collection[str]) -> str:
     )
 
 
-def _has_versions_of_one(row: Row) -> bool:
+def _has_versions_of_one(calls: Iterable[str], row: Row) -> bool:
     """Return whether a rollout's models differ only in numbers that have risen with an update.
 
     A call that an update has held names the older model, so consecutive numbers need no new label.
     """
-    names = [name for name, _ in groupby(json.loads(row["model"]))]
+    names = [name for name, _ in groupby(calls)]
     labels = set(row.get("policy_version", ()))
     if len({_VERSION.sub("", name) for name in names}) > 1 or not any(labels):
         return False

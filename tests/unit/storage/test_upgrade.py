@@ -10,6 +10,7 @@ from quiesce.storage.journal.journal import new_record
 from quiesce.storage.journal.pickled import PickleDelta
 from quiesce.storage.journal.records import encode_journal
 from quiesce.storage.upgrade import CONVERSIONS, upgraded
+from quiesce.storage.upgrade.records import known_models
 
 JOURNAL = {"beginning": ["", 0, 0], "version": 2}
 EFFECTS = {"id": "p0_g0", "repeated_effects": True}
@@ -49,6 +50,13 @@ def test_what_is_no_record_is_left_for_its_reader_to_reject(kind):
 def test_a_damaged_record_raises_value_error():
     with pytest.raises(ValueError, match="damaged"):
         upgraded("journal", {"version": 2})
+
+
+@pytest.mark.parametrize(
+    ("restored_at", "known"), [([], ["", "", "judge"]), ([1], ["", "judge"]), ([1, 2], ["judge"])]
+)
+def test_only_unnamed_calls_from_before_a_restore_have_an_unknown_model(restored_at, known):
+    assert known_models({"model": '["", "", "judge"]', "restored_at": restored_at}) == known
 
 
 @pytest.mark.parametrize("codec", [msgspec.json, msgspec.msgpack])
