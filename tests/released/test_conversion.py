@@ -62,6 +62,8 @@ def test_a_job_survives_a_kill_before_its_first_new_snapshot_is_durable(
         with contextlib.suppress(ProcessLookupError):  # Its servers may have noticed already.
             os.killpg(job.process.pid, signal.SIGKILL)
     assert before.items() <= contents(tmp_path, "job/snapshot_*/**/*").items()
+    if not (step_log := tmp_path / "job" / "steps.jsonl").read_bytes():
+        step_log.unlink()  # Release 0.2.0 logged no steps, so the log cannot be complete.
     finish_and_check(tmp_path)
 
 
