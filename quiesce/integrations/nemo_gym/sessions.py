@@ -43,6 +43,16 @@ def report_sessions(app: Any) -> None:
     app.router.middleware_stack = reporting
 
 
+def keep_cookies_valid(app: Any) -> None:
+    """Let a FastAPI app's session cookies last as long as a snapshot.
+
+    After 14 days the app would otherwise give a restored rollout a new, empty session.
+    """
+    for middleware in app.user_middleware:
+        if "session_cookie" in middleware.kwargs:
+            middleware.kwargs["max_age"] = None
+
+
 def expecting_no_state(app: App, inventory: StateInventory) -> App:
     """Wrap an app that is declared stateless, and warn if its state changes."""
     numbers = itertools.count(1)

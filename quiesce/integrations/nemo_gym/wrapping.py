@@ -22,6 +22,7 @@ from quiesce.integrations.nemo_gym.sessions import (
     Dictionaries,
     StockSessions,
     expecting_no_state,
+    keep_cookies_valid,
     report_sessions,
 )
 from quiesce.participants.data_plane.plane import CaptureSink
@@ -251,6 +252,7 @@ def _wrap_outermost(app: Any, front: Callable[[App], App]) -> None:
 
     def built() -> App:
         """Build the app's own middleware stack, and return the wrapper around it."""
+        keep_cookies_valid(app)
         stack[:] = [build()]
         return around
 
