@@ -7,25 +7,27 @@ format, and the right results follow from the tasks and the model alone.
 from __future__ import annotations
 
 import contextlib
+import io
 import json
+import math
 import os
 import random
 import re
 import signal
+import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import chain
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from attrs import asdict, field, frozen
 
+from quiesce import cli
 from quiesce.demo import local_ray
-from quiesce.jobs.reporting.step_log import read_steps
 from quiesce.rollouts import read
 from tests.docs.snippets import prints_as_said
 from tests.fresh import REPOSITORY
@@ -254,10 +256,15 @@ def _check_archive(root: Path, rollouts: dict[str, Any]) -> None:
 
 
 def _check_step_log(root: Path, rollouts: dict[str, Any]) -> None:
-    logged = [(line.step, one.reward) for line in read_steps(root) for one in chain(*line.groups)]
-    assert logged == [
-        (one["step"], mock.ANY if one.get("error") else one["reward"]) for one in rollouts.values()
-    ]
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        cli.main(["report", str(root), "--json", "--out", os.devnull])
+    scores = {int(step["value"]): step["scores"][0] for step in json.loads(out.getvalue())["steps"]}
+    assert scores.keys() == {one["step"] for one in rollouts.values()}
+    for step, score in scores.items():
+        played = [one for one in rollouts.values() if one["step"] == step]
+        assert score["rollouts"] == len(played)
+        if not any(one.get("error") for one in played):
+            assert math.isclose(score["mean"], statistics.mean(one["reward"] for one in played))
 
 
 def _check_rollout(rollout: dict[str, Any], task: dict[str, Any], turns: int) -> None:

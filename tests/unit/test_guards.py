@@ -13,6 +13,10 @@ GUARDS = (
     "jobs/support.py",
     "jobs/test_kills.py",
     "jobs/trainer.py",
+    "released/jobs.py",
+    "released/programs.py",
+    "released/test_jobs.py",
+    "released/test_programs.py",
     "simulation/jobs/*.py",
 )
 # It starts a job's servers in simulated processes, and judges nothing.
@@ -29,6 +33,8 @@ def imported_by(path):
 
 
 def is_public(name):
+    if name.startswith("quiesce.demo."):  # These start the servers that a job uses.
+        return True
     module, _, last = name.rpartition(".")
     return name in PUBLIC or (module in PUBLIC and last in importlib.import_module(module).__all__)
 
