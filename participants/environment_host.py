@@ -1,4 +1,4 @@
-"""Connects `checkpointed` to the agent servers, which are in a layer above it (H50)."""
+"""Connects `checkpointed` to the agent servers, which are in a layer above it."""
 
 from __future__ import annotations
 

@@ -276,7 +276,7 @@ class Attempt(HookContext):
         """Report how long the average rollout waited for this save. Call it in `resume`.
 
         It is optional. If no participant reports, every rollout is taken to have waited for the
-        whole pause (S18).
+        whole pause.
         """
         self._operation.report_wait(mean_s)
 
@@ -371,11 +371,11 @@ class Participant:
         restore_step: The step in which `restore` runs: "load_data_plane", "restore_gym" or
             "load_controller".
         saves_hold_rollouts: Set it to False if its rollouts keep running during a save, so that
-            they are not reported as held (S17).
+            they are not reported as held.
         repeats_precopy: Set it to True to have `precopy` called once more if the other participants
             took much longer for theirs (H11).
         belongs_to_checkpoint: Whether a `Job` restores its state as of the trainer's checkpoint, so
-            that a step that is trained again does not count twice (R18). By default it does, unless
+            that a step that is trained again does not count twice. By default it does, unless
             the participant has hooks that pause it. A cache sets False, and comes back as of the
             newest snapshot.
     """

@@ -88,7 +88,7 @@ class Location(NamedTuple):
 
 @frozen
 class RestoredRecords:
-    """Keyed records of the restored snapshot, which the next one can share (F8.7).
+    """Keyed records of the restored snapshot, which the next one can share.
 
     Attributes:
         saved: The part that they were read from.

@@ -294,7 +294,7 @@ class SnapshotEngine:
             if_foreign: What to do if servers have live rollouts of a job with another snapshot
                 directory. "take_over" locks that job out of the servers and ends its rollouts (H1).
             if_diverged: What to do with a rollout whose agent loop no longer repeats its recorded
-                calls. "go_back" continues it from the last call that matches (B2).
+                calls. "go_back" continues it from the last call that matches.
             until: "gym_restored" stops once the servers have loaded their state without using it
                 yet, and returns a token for another engine. This engine renews the leases meanwhile
                 (R8).
@@ -655,7 +655,7 @@ class SnapshotEngine:
             why: A label for logs and status, such as "weights".
             generations: "finish" waits for the model calls in flight. "freeze" pauses the model
                 servers in the middle of them (U6). "abort" ends them. In token mode they continue
-                after the pause, and otherwise they are generated again (G7).
+                after the pause, and otherwise they are generated again.
             timeout_s: How long rollouts may take to stop. The default is `prepare_timeout_s`.
 
         Raises:
@@ -686,8 +686,7 @@ class SnapshotEngine:
                     finally:
                         await self._end_pause(held, pausing, active)
                     return
-            # The other servers' rollouts run until the silent one responds or is declared lost
-            # (U14).
+            # The other servers' rollouts run until the silent one responds or is declared lost.
             await asyncio.sleep(PAUSE_RETRY_DELAY_S)
 
     async def _begin_pause(self, why: str) -> Operation:

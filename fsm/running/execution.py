@@ -61,7 +61,7 @@ class Execution:
         cancelled: Whether it was cancelled from outside. The table handles the cancellation, and
             the caller raises it after all participants have been released.
         pause_s: How long rollouts were held, or 0 if no participant holds any.
-        not_held: The participants whose rollouts keep running (S17).
+        not_held: The participants whose rollouts keep running.
     """
 
     def __init__(

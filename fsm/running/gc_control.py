@@ -1,4 +1,4 @@
-"""Defers garbage collections while rollouts wait for a save or a restore (H12).
+"""Defers garbage collections while rollouts wait for a save or a restore.
 
 A full collection scans every object in the process, which takes seconds with thousands of live
 rollouts or a trainer's own objects. A snapshot allocates enough to trigger one.

@@ -157,7 +157,7 @@ class Leftovers:
     async def end(self) -> None:
         """Wait up to `CLOSE_WAIT_S` for leftover threads, and log everything still running.
 
-        Threads are awaited because they could write into a folder that is being deleted (F6.10).
+        Threads are awaited because they could write into a folder that is being deleted.
         Stuck asyncio tasks write nothing, so they are not awaited.
         """
         if threads := {future for future in self.running if not isinstance(future, asyncio.Task)}:

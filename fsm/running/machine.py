@@ -1,7 +1,7 @@
 """Runs every table, with the `transitions` library, which no other module imports.
 
 Only its synchronous `Machine` is used, because a transition that cannot be suspended is atomic. The
-asynchronous one swallows outside cancellation and drops queued events (specs/adr/0002).
+asynchronous one swallows outside cancellation and drops queued events.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The SANDBOX table: the states of the sandbox behind a rollout's terminal (specs/programs.md)."""
+"""The SANDBOX table: the states of the sandbox behind a rollout's terminal."""
 
 from __future__ import annotations
 

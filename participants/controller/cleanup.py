@@ -111,7 +111,7 @@ class AckOutbox:
 
 
 class Reconciler:
-    """Deletes what the servers and the data plane still hold of ended rollouts (L16).
+    """Deletes what the servers and the data plane still hold of ended rollouts.
 
     Any single message can be lost, and a server that was declared lost can wake up and write. So
     this compares what exists with the ledger, and does not depend on how it got there. It runs once

@@ -219,7 +219,7 @@ class RlController:
         self._missed = set[tuple[str, int]]()  # runs that no server had in the last snapshot
         self.avoided = frozenset[str]()  # servers that were declared lost
         self.max_masked, self.max_outages = max_masked, max_outages
-        self.rollbacks: Rollbacks = ()  # the restores that lost weights (U13)
+        self.rollbacks: Rollbacks = ()  # the restores that lost weights
         self._seen_progress: object = None
         self._masking = asyncio.Lock()  # Siblings can fail at the same time.
 
@@ -290,7 +290,7 @@ class RlController:
         """Wait until the runs whose agent server was lost have been sent to a working server.
 
         A save calls this first. Otherwise the new snapshot would lack those runs, and would replace
-        the older one that has them (L13).
+        the older one that has them.
 
         Args:
             limit_s: The longest time to wait.
@@ -369,7 +369,7 @@ class RlController:
         """Abort the save if the snapshot would lack a run that is being moved off a lost server.
 
         This happens if a server was lost after `until_recovered` returned, or if the run has not
-        reached its new server yet. The same run never aborts two saves in a row (L13).
+        reached its new server yet. The same run never aborts two saves in a row.
 
         Args:
             runs: The rollouts that the Gym servers saved or reported as left out.
@@ -417,7 +417,7 @@ class RlController:
         return await self._seal(request, reply)
 
     async def mask(self, request: RunRequest, reply: RunReply) -> bool:
-        """Store a placeholder training row for a run whose sandbox or server failed (W51).
+        """Store a placeholder training row for a run whose sandbox or server failed.
 
         The row has no reward or tokens, and lets the rest of the group be trained on.
 

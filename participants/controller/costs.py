@@ -1,7 +1,7 @@
 """Counts what crashes, outages and pauses have cost a job (docs/reference/monitoring.md).
 
 Counters only grow, and a restore does not reset them. Two copies, such as one in a snapshot and a
-later `CostRecord`, are merged by taking the larger value of each counter (W52).
+later `CostRecord`, are merged by taking the larger value of each counter.
 """
 
 from __future__ import annotations

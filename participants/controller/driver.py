@@ -199,7 +199,7 @@ class RolloutDriver:
         return await self._check_setup(run, outcome, is_old=is_old)
 
     async def _check_setup(self, run: _Run, outcome: wire.RunReply, *, is_old: bool) -> str:
-        """Accept a reply, unless the set-up has caused its error, now or before a repair (O3)."""
+        """Accept a reply, unless the set-up has caused its error, now or before a repair."""
         try:
             why = await self._blames_setup_for(run, outcome.refusal) if outcome.refusal else None
         except TimeoutError:
@@ -225,7 +225,7 @@ class RolloutDriver:
         return MOVED
 
     async def _blames_setup_for(self, run: _Run, refusal: str) -> str | None:
-        """Hold a run whose first call was refused, even if its agent has scored that (O3)."""
+        """Hold a run whose first call was refused, even if its agent has scored that."""
         if (
             not (self.policy.compares and self.policy.stops)
             or self.evidence.successes > run.successes
@@ -246,7 +246,7 @@ class RolloutDriver:
             return await self.evidence.blames_setup(suspect)
 
     async def _recover_held(self, run: _Run) -> str:
-        """Have a server load a held failure again, since snapshots get it only from there (O3)."""
+        """Have a server load a held failure again, since snapshots get it only from there."""
         self._rl.adrift.add(run.name)
         run.keeps_slot = True
         await self.delivery.recover(run.request)
@@ -299,7 +299,7 @@ class RolloutDriver:
             self._rl.costs.count("ends", ends.AGENT_ERROR if is_own else "result")
             run.error = RunError(ends.BAD_RESULT if is_own else ends.LOST, str(error))
             run.reason = BAD_RESULT if is_own else getattr(error, "code", ROWS_MISSING)
-            # A storage fault is an outage, and not the task's failure (F13.2).
+            # A storage fault is an outage, and not the task's failure.
             run.is_excused = not is_own and run.entry.discarded < self._rl.max_outages
             if isinstance(error, BadValue):
                 run.retries_left = 0
@@ -456,7 +456,7 @@ class RolloutDriver:
         return OK
 
     async def _stop(self, run: _Run) -> str:
-        """Leave the rollout unfinished, in such a way that it continues after the repair (O4)."""
+        """Leave the rollout unfinished, in such a way that it continues after the repair."""
         rl = self._rl
         self.broken = self.broken or run.error.message
         self.stopping.add(run.name)

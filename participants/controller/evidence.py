@@ -1,4 +1,4 @@
-"""Tells a rollout's own failure from a bug that fails every task alike (O3).
+"""Tells a rollout's own failure from a bug that fails every task alike.
 
 A failure is the rollout's own once another rollout has succeeded since it began. Until then it is
 held, so that nothing is recorded for it if the job has to stop.

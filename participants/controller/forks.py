@@ -1,4 +1,4 @@
-"""The controller's record of the groups that were forked from other rollouts (B7)."""
+"""The controller's record of the groups that were forked from other rollouts."""
 
 from __future__ import annotations
 

@@ -391,7 +391,7 @@ class RolloutLedger:
         self._put(evolve(entry, reason=reason, discarded=entry.discarded + 1))
 
     def await_repair(self, permit: MutationPermit, rollout_id: str, result: str) -> None:
-        """Record that the run's failure was not its own, so that its next run replays it (O4)."""
+        """Record that the run's failure was not its own, so that its next run replays it."""
         permit.check("recover")
         entry = self._entries[rollout_id]
         self._put(evolve(entry, reason=NEEDS_REPAIR, result_digest=result, start_overs=0))

@@ -1,6 +1,6 @@
 """Loaders, which choose the next prompt and can save and restore their position.
 
-A saved position holds a fingerprint of the data set, made from a sample of its rows (R11).
+A saved position holds a fingerprint of the data set, made from a sample of its rows.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Loader(Protocol):
 class ListPosition:
     """The saved position of a `ListLoader`.
 
-    `length`, with either `name` or `columns`, identifies the data set (R11).
+    `length`, with either `name` or `columns`, identifies the data set.
 
     Attributes:
         ended: Whether the last epoch has ended.

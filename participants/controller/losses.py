@@ -1,4 +1,4 @@
-"""Logs and counts what a restore discards, once that restore has taken effect (R13)."""
+"""Logs and counts what a restore discards, once that restore has taken effect."""
 
 from __future__ import annotations
 

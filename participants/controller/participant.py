@@ -70,7 +70,7 @@ class Controller(Participant):
         self._saved: tuple[object, ...] | None = None  # fence, changes and anchor of the last cut
         self._saved_mutations = 0
         self._before: Records | None = None  # the bookkeeping that a restore replaced
-        self._gave_up_waiting: Fence | None = None  # the last save whose wait failed (L13)
+        self._gave_up_waiting: Fence | None = None  # the last save whose wait failed
 
     # -- save ----------------------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ class RolloutPump:
     One rollout's failure never ends another. A run whose server is lost is recovered, and one whose
     server is unreachable waits (specs/recover.md). A rollout whose loop fails starts over, after a
     delay that doubles each time. If a prompt or a result cannot be sent, its group is dropped at
-    once (W30, W39).
+    once (W39).
 
     Args:
         rl: The controller.
@@ -156,7 +156,7 @@ class RolloutPump:
         self._changes.notify()
 
     def _has_free_slot(self) -> bool:
-        """Return whether a rollout may start. Held failures make room for more evidence (O3)."""
+        """Return whether a rollout may start. Held failures make room for more evidence."""
         evidence = self._driver.evidence
         spare = len(evidence.held)
         if spare > self.concurrency:

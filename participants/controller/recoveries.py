@@ -1,4 +1,4 @@
-"""Tracks the rollouts that wait for recovery, and counts each once it has continued (L14)."""
+"""Tracks the rollouts that wait for recovery, and counts each once it has continued."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Recoveries:
         self._costs = costs
         self._pending: dict[str, list[tuple[int, str]]] = {}  # by rollout: run numbers and causes
         self.unreachable = frozenset[str]()
-        self.holds = CallCanceller()  # the waits of failures for evidence, which a loss ends (O3)
+        self.holds = CallCanceller()  # the waits of failures for evidence, which a loss ends
 
     def resubmitted(self, rollout_id: str, run: int, cause: str) -> None:
         """Record that the rollout was sent again, as run number `run`, because of `cause`."""

@@ -72,7 +72,7 @@ class GymPart:
         finished: The same for each finished rollout.
         restarts: The reason for each rollout that Gym left out.
         rows: The keys of the capture rows that each history refers to.
-        recover: The continuations whose sessions have to be rebuilt (L13).
+        recover: The continuations whose sessions have to be rebuilt.
         carried: The servers whose parts are older than the ledger (L17).
     """
 
@@ -258,7 +258,7 @@ def resolve(
         max_start_overs: How often a rollout may restart from its prompt before its group is
             dropped.
         rows_saved: Whether the snapshot includes the rows. If so, a missing row is an error.
-        other_prompts: Whether the data set has changed, which drops all untrained groups (R11).
+        other_prompts: Whether the data set has changed, which drops all untrained groups.
 
     Raises:
         ValueError: A saved row is missing, or the ledger does not match the trainer's checkpoint

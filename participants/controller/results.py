@@ -54,7 +54,7 @@ async def put_row(
     """Build and store a rollout's training row, and return the row's digest.
 
     `assemble` builds the row, and `more` adds columns. After a failure of a sandbox or server, the
-    row has no reward and no tokens (W51). `rollbacks` lists the job's restores, which are used to
+    row has no reward and no tokens. `rollbacks` lists the job's restores, which are used to
     mark model calls whose weights a restore discarded.
 
     Raises:
@@ -103,7 +103,7 @@ def _with_all_images(calls: Mapping[str, PackedRow], reply: RunReply) -> dict[st
 
 
 def with_repeated_effects(reply: RunReply, entry: LedgerEntry) -> RunReply:
-    """Mark the reply of a rollout that has effects and has started over (H32).
+    """Mark the reply of a rollout that has effects and has started over.
 
     An agent server marks the runs that continue a journal, but knows no discarded history.
     """

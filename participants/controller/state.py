@@ -164,7 +164,7 @@ class ChecksAnchors(Protocol):
 
 @runtime_checkable
 class AwaitsRecovery(Protocol):
-    """An optional extension of `RlState` that keeps recovering runs in snapshots (L13)."""
+    """An optional extension of `RlState` that keeps recovering runs in snapshots."""
 
     async def until_recovered(self, limit_s: float) -> bool:
         """Wait up to `limit_s` seconds until a lost agent server's runs have been resubmitted.

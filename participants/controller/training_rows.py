@@ -106,7 +106,7 @@ def result_columns(reply: RunReply) -> dict[str, str]:
 
 
 def with_rolled_back(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
-    """Return a copy of the row that marks model calls made with discarded weights (U13).
+    """Return a copy of the row that marks model calls made with discarded weights.
 
     A restore discards weights that are newer than its checkpoint. The column `rolled_back` is 1 for
     each call that may have used such weights. A row without policy versions gets no such column.

@@ -1,4 +1,4 @@
-"""Turns the captured calls of a rollout into token sequences to train on (T2)."""
+"""Turns the captured calls of a rollout into token sequences to train on."""
 
 from __future__ import annotations
 

@@ -136,7 +136,7 @@ class LogDataPlane:
         self._arrived.append((line_id, head_of(content), place))
 
     def compact(self) -> asyncio.Task[None]:
-        """Begin to copy the live lines out of segments that are damaged or mostly dead (F12.4)."""
+        """Begin to copy the live lines out of segments that are damaged or mostly dead."""
         if self._compacting is None or self._compacting.done():
             self._compacting = asyncio.create_task(self._compact(), context=contextvars.Context())
         return self._compacting

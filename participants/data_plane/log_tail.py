@@ -65,7 +65,7 @@ class LiveTail:
     Attributes:
         cut_change: The number of the ledger change that the save in progress has.
         is_saved: Whether the last save has succeeded, so that a stop may delete the log.
-        outgrown: Set once the tail is so large that a snapshot should free its space (F14.6).
+        outgrown: Set once the tail is so large that a snapshot should free its space.
     """
 
     def __init__(self) -> None:

@@ -150,7 +150,7 @@ class RowIndex:
         """Return the live lines of the segments to empty next, which have about `limit_bytes`.
 
         The emptiest segments go until the others are half live on average. Small segments join
-        them, which keeps the files few and copies a line only a few times (F12.4).
+        them, which keeps the files few and copies a line only a few times.
         """
         live = self._live_bytes
         sizes = {each: each.file.size_bytes for each in live if each is not newest}

@@ -251,7 +251,7 @@ class Gym(Participant):
         return {}
 
     async def _fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
-        """Bring these files of a snapshot into the trainer's root. A shared one has them (C7)."""
+        """Bring these files of a snapshot into the trainer's root. A shared one has them."""
 
     async def _merge(
         self, _: Attempt, reports: merge.Reports, outlooks: Sequence[Outlook], /
@@ -310,7 +310,7 @@ class Gym(Participant):
             )
 
     async def _after_update(self, pause: Pause, timeout_s: float) -> None:
-        """Reset the models' prefix caches after a weight update, and log failures (U11).
+        """Reset the models' prefix caches after a weight update, and log failures.
 
         A failure that also occurred at the previous update is not logged again.
         """
@@ -587,7 +587,7 @@ class Gym(Participant):
             await self._call_actors(lambda actor: actor.stay(names), offers="stay")
 
     async def leave(self, names: Sequence[str]) -> None:
-        """Move the rollouts of these servers to their replicas, until the servers restart (L11)."""
+        """Move the rollouts of these servers to their replicas, until the servers restart."""
         await self._call_actors(lambda actor: actor.leave(names))
 
     # `until_preempted` learns from this which servers have got SIGTERM (S21).

@@ -1,4 +1,4 @@
-"""The trainer's record of weight versions, across snapshots and restores (U9, U13)."""
+"""The trainer's record of weight versions, across snapshots and restores (U9)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Builds the journals that forks start with from a parent's history (specs/branch.md). No I/O."""
+"""Builds the journals that forks start with from a parent's history. No I/O."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class ForkPoint:
         if supplied is not None:
             reply = Reply(200, (("content-type", supplied[0]), SUPPLIED), supplied[1].encode())
             entries[-1] = evolve(entries[-1], outcome=reply, no_turn=True)
-        # Switch to the fork's own seed at the first event where that changes no shared call (B5).
+        # Switch to the fork's own seed at the first event where that changes no shared call.
         delivered, issued = len(record.events), record.events[-1].issued if record.events else 0
         seed = derived_seed(self.seed, index)
         fork = Fork(self.parent, self.turns, delivered + (issued < len(entries)), seed)
@@ -119,7 +119,7 @@ class ForkPoint:
     def copies(self, rollout_id: str, rows: Mapping[str, Row]) -> dict[str, Row]:
         """Return the parent's shared rows that are present in `rows`, under this fork's keys.
 
-        Each rollout owns the rows that bear its name, and they are deleted with it (B6).
+        Each rollout owns the rows that bear its name, and they are deleted with it.
         """
         return {_shared_key(key, rollout_id): rows[key] for key in self.rows if key in rows}
 

@@ -1,4 +1,4 @@
-"""Puts back into token-capture rows the images that they leave to the journal (T4)."""
+"""Puts back into token-capture rows the images that they leave to the journal."""
 
 from __future__ import annotations
 

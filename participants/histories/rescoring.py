@@ -1,4 +1,4 @@
-"""Builds the journal from which a finished rollout is scored again (B8). No I/O."""
+"""Builds the journal from which a finished rollout is scored again. No I/O."""
 
 from __future__ import annotations
 

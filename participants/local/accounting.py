@@ -1,4 +1,4 @@
-"""Reports the recorded calls that local rollouts lose, and wrong step numbers (R12, R13)."""
+"""Reports the recorded calls that local rollouts lose, and wrong step numbers (R12)."""
 
 from __future__ import annotations
 

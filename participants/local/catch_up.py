@@ -1,4 +1,4 @@
-"""Orders rollouts while a restored trainer repeats the steps since its checkpoint (E5 to E7).
+"""Orders rollouts while a restored trainer repeats the steps since its checkpoint.
 
 A replayed rollout finishes immediately. Without this ordering, an asynchronous trainer would fill
 its repeated steps with whichever rollouts came first, and would continue unfinished ones on the

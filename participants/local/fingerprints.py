@@ -1,4 +1,4 @@
-"""Digests of live objects that ignore their classes' pickling hooks (E9).
+"""Digests of live objects that ignore their classes' pickling hooks.
 
 Equal data has the same digest in every process, so a digest shows what a pickle has dropped.
 """

@@ -41,7 +41,7 @@ def session_entry(number: int, session: str, signature: str, arguments: str, rep
 
 @frozen
 class Label:
-    """Where the reply of a recorded call came from (E13, E14).
+    """Where the reply of a recorded call came from.
 
     Attributes:
         restores: How many times the rollout had been restored when the call was made.
@@ -98,7 +98,7 @@ Change = Appended | Truncated | Abandoned | WentBack | Counted
 
 @frozen
 class LocalHistory:
-    """One rollout's history. It is immutable, so it can be saved while the rollout runs (E2).
+    """One rollout's history. It is immutable, so it can be saved while the rollout runs.
 
     Attributes:
         task: The digest of the task.

@@ -84,7 +84,7 @@ class HistoryStore:
         """Return the trainer's progress to save: the groups used, and the order of rollouts.
 
         A group with a failed rollout may behave differently next time, so a restored job does not
-        wait for it (E7).
+        wait for it.
         """
         catch_up = self._catch_up
         consumed = catch_up.consumed | self._consumed
@@ -155,7 +155,7 @@ class HistoryStore:
         those weights. Calls in flight during the change get an unknown version.
 
         If the trainer is already repeating steps, `version` may be newer than its checkpoint's.
-        Calls are then compared with the older of the two versions (E14).
+        Calls are then compared with the older of the two versions.
         """
         if self._is_repeating:
             self._mark_rollback(min(version, self._policy.of_checkpoint(self._saved_step)))
@@ -177,7 +177,7 @@ class HistoryStore:
                     self._put(marked)
 
     def _with_unknown_versions(self, history: LocalHistory) -> LocalHistory:
-        """Return the history with an unknown weights version for calls that span a pause (E13)."""
+        """Return the history with an unknown weights version for calls that span a pause."""
         if not self._overlapping:
             return history
         return history.labelled(
@@ -226,7 +226,7 @@ class HistoryStore:
 
         The groups consumed up to this step are dropped. Call this method and set the anchor (the
         checkpoint that snapshots belong to) in one `Engine.exclusive` block, so that no snapshot is
-        taken between the two (E8).
+        taken between the two.
 
         Args:
             step: The checkpoint's step, numbered as in `consumed`.
@@ -516,7 +516,7 @@ class HistoryStore:
         if name in self._histories:
             self._failed.add(group_of(name))
             # A dying trainer cancels all rollouts, and they must still wait for the next catch-up.
-            # So the failure is logged only once the trainer continues (E16).
+            # So the failure is logged only once the trainer continues.
             self._has_unlogged_failure = True
         self._leave(name)
 

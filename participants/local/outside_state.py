@@ -1,4 +1,4 @@
-"""Finds session state that lives in variables, files or processes, outside its pickle (E10)."""
+"""Finds session state that lives in variables, files or processes, outside its pickle."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The participant that saves and restores local rollouts.
 
-A save pauses no rollout, because the histories are consistent at every instant (E2).
+A save pauses no rollout, because the histories are consistent at every instant.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class LocalRollouts(HistoryStore, Participant):
         taken between the two.
 
         Just after a restore, the rollouts are first replaced with those that the write-ahead log
-        has for this checkpoint (E8).
+        has for this checkpoint.
 
         Args:
             step: The checkpoint's step, numbered as in `consumed`.

@@ -93,7 +93,7 @@ class ActiveRun:
         """Raise `StartOver` if a restarted rollout reuses an environment that was not reset.
 
         `method` is the first one called on the environment. "reset" is accepted, because by
-        gymnasium's convention it discards the state of an earlier episode (E11).
+        gymnasium's convention it discards the state of an earlier episode.
         """
         if method != "reset" and any(session.holder.target is used for used in self._not_reset):
             self.run.diverge(
@@ -124,7 +124,7 @@ class ActiveRun:
                 with self.recording():
                     result = await _run_checking_divergence(self.run, loop)
             except Exception as error:
-                self.over = True  # the unsent changes may hold that error, which is not saved (E1)
+                self.over = True  # the unsent changes may hold that error, which is not saved
                 if self.run.options.archives:
                     with suppress(Exception):
                         message = masked_error(f"{type(error).__name__}: {error}")
@@ -138,7 +138,7 @@ class ActiveRun:
 
 
 class EnclosingCall:
-    """Detects sessions that a recorded call uses, since a replay would skip their calls (E12).
+    """Detects sessions that a recorded call uses, since a replay would skip their calls.
 
     Attributes:
         created: The ids of the sessions that exist only inside the call.
@@ -159,7 +159,7 @@ ENCLOSING_CALL: ContextVar[EnclosingCall | None] = ContextVar("quiesce_enclosing
 # Unset outside `play`. None inside a recorded call, whose nested calls are covered by its reply.
 CURRENT: ContextVar[ActiveRun | None] = ContextVar("quiesce_playing")
 # The key of this task's last call. It distinguishes parallel tasks, which may send the same request
-# in any order (E1).
+# in any order.
 BRANCH: ContextVar[str] = ContextVar("quiesce_branch", default="")
 # Each session holder and its run, by id. Executors do not pass the context on, so this is how their
 # threads find the run.
@@ -273,7 +273,7 @@ async def _start_over(
     ]
     events = [change for change in first.run.changes if isinstance(change, Counted)]
     await first.call("start_over", events, first.run.diverged)
-    if is_fork:  # a rollout that starts over would silently share nothing with its parent (E22)
+    if is_fork:  # a rollout that starts over would silently share nothing with its parent
         raise fork_diverged_error(first.run.history, first.run.diverged)
     second = ActiveRun(rollouts, LocalRun(empty, first.run.options), not_reset)
     with suppress(StartOver):
@@ -286,7 +286,7 @@ async def _run_checking_divergence(run: LocalRun, loop: Callable[[], Awaitable[T
     try:
         result = await loop()
     except (Exception, BaseExceptionGroup) as error:
-        # A saved exception must not make the rollout fail again after every restore (E4).
+        # A saved exception must not make the rollout fail again after every restore.
         if run.diverged or run.saw_failure:
             run.diverge(f"it ends with {error!r}")
         raise
@@ -321,7 +321,7 @@ async def recorded(
             parameters, without ids that change with a restart.
         call: Makes the call. Its reply must be picklable.
         repeat_if: Returns True for a reply that is unusable, such as an aborted generation. Such a
-            reply is neither saved nor returned, and the call is made again (E15).
+            reply is neither saved nor returned, and the call is made again.
 
     Returns:
         The new or saved reply.

@@ -58,7 +58,7 @@ class Outcome:
         return self.value
 
     def pickled(self, outside: Named) -> bytes:
-        """Pickle the outcome, or raise `ValueError` if the pickle omits part of the result (E9).
+        """Pickle the outcome, or raise `ValueError` if the pickle omits part of the result.
 
         The objects in `outside` are stored by name instead of being copied.
         """
@@ -77,7 +77,7 @@ class RunOptions:
     """The settings of a `HistoryStore` that its runs need.
 
     Attributes:
-        goes_back: A replay that diverges continues from its last matching call (E20).
+        goes_back: A replay that diverges continues from its last matching call.
         archives: Runs that end are archived.
     """
 
@@ -138,7 +138,7 @@ class LocalRun:
         return f"{call}#{self._counts[call]}"
 
     def replayed(self, key: str) -> Outcome | None:
-        """Return the call's saved outcome, or None if the call has to be made (E1)."""
+        """Return the call's saved outcome, or None if the call has to be made."""
         entry = self.unused.pop(key, None)
         if entry is None or not isinstance(entry.outcome, Reply):
             return None
@@ -295,7 +295,7 @@ class LiveSession:
     """Replays and records the calls to one environment instance (a session) during a run.
 
     A saved call is skipped only if the state that it left is restored and verified. Otherwise it is
-    made again, and must return the saved reply (E9, E11).
+    made again, and must return the saved reply.
 
     Attributes:
         rerun: Why the session's state is not trusted, or "".
@@ -328,7 +328,7 @@ class LiveSession:
 
     @property
     def halfway(self) -> bool:
-        """Whether some of the saved calls have been replayed, and others still remain (E4)."""
+        """Whether some of the saved calls have been replayed, and others still remain."""
         return bool(self._unreplayed and self._calls)
 
     def replayed(self, call: SessionCall) -> Outcome | None:
@@ -344,7 +344,7 @@ class LiveSession:
             return self._replay(call, has_same_data=arguments in ("", call.arguments))
         if self._unreplayed[0].shared:
             self._run.diverge(f"{self._method(call)} is not called as in the shared turns")
-        self._run.is_live = True  # this call may change what other sessions are given (E4)
+        self._run.is_live = True  # this call may change what other sessions are given
         if self.halfway:
             self.leave_saved_calls(f"{self._method(call)} is not called as in the saved rollout")
         else:
@@ -360,8 +360,7 @@ class LiveSession:
         """Handle an environment call that differs from the saved one, for the reason `why`.
 
         With `if_diverged="go_back"`, drop the remaining saved calls and continue from the current
-        state. Otherwise, or partway through a set of concurrent calls, the rollout starts over (E4,
-        E20).
+        state. Otherwise, or partway through a set of concurrent calls, the rollout starts over.
         """
         if not self._run.options.goes_back or self._export is not None or self._begun:
             self._run.diverge(why)
@@ -445,7 +444,7 @@ class LiveSession:
         return "" if is_saved else f"{self.name}:{self._calls + number - len(self._expected)}"
 
     def record(self, number: int, outcome: Outcome) -> None:
-        """Record a call's outcome, and save the state if no other call is in flight (E3).
+        """Record a call's outcome, and save the state if no other call is in flight.
 
         A cancelled call counts as in flight forever, so no later state is saved. Such a state could
         contain effects of a call that is missing from the history.
@@ -534,7 +533,7 @@ class LiveSession:
     def _check_that_nothing_is_shared(self) -> None:
         """Raise `Untrusted` if another session shares a mutable attribute with this one.
 
-        A restore would give each session its own copy (E3).
+        A restore would give each session its own copy.
         """
         others = [other for other in list(self._run.sessions.values()) if other is not self]
         mine = self.holder.mutable_parts() if others else {}

@@ -211,7 +211,7 @@ class _Call:
         except Exception as error:  # noqa: BLE001  re-raised to the loop
             self.outcome = Outcome(error, raised=True)
         assert self.outcome is not None, "the block sets it"
-        if name := given.find_changed(self.arguments.values):  # (E12)
+        if name := given.find_changed(self.arguments.values):
             self.session.note_changed_argument(name)
         self.session.record(number, self.outcome)
         # An exception is saved with the next call, and so only if the loop survives it.
@@ -282,7 +282,7 @@ class Method:
                 enclosing.note_use(instance)
             return None
         if CURRENT.get(None) is None:
-            # This thread has no context, so any recorded call in flight may have started it (E12).
+            # This thread has no context, so any recorded call in flight may have started it.
             for enclosing in active.enclosing_calls.copy():
                 enclosing.note_use(instance)
         holder = instance if options.session is None else options.session(*args, **kwargs)
@@ -359,7 +359,7 @@ def _claiming(init: Function, method: Method) -> Function:
     """Wrap an environment's `__init__` so that calls to each new instance are recorded.
 
     Saved calls are looked up by the constructor's arguments, so an instance never receives those of
-    an environment that was created with other arguments (E4).
+    an environment that was created with other arguments.
     """
 
     @wraps(init)

@@ -1,4 +1,4 @@
-"""Keeps the objects that a session shares with other code shared across a restore (E12).
+"""Keeps the objects that a session shares with other code shared across a restore.
 
 Loading a pickle replaces every object in a session with a copy, while the agent loop and other
 sessions still refer to the originals. This module puts the originals back, or reports that it

@@ -1,4 +1,4 @@
-"""Exports a session's state, and verifies it when it is restored (E9, E10)."""
+"""Exports a session's state, and verifies it when it is restored."""
 
 from __future__ import annotations
 

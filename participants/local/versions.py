@@ -1,4 +1,4 @@
-"""Tracks the policy version being served, and the versions that a restore undid (E13, E14)."""
+"""Tracks the policy version being served, and the versions that a restore undid."""
 
 from __future__ import annotations
 

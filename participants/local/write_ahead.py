@@ -1,4 +1,4 @@
-"""The write-ahead log of local rollouts: its files, its entries and its writer (E16, E19)."""
+"""The write-ahead log of local rollouts: its files, its entries and its writer."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ PATIENCE_S = 5.0  # the longest wait for a write; a hung disk must not stop the 
 SYNC_INTERVAL_S = 1.0  # a power failure loses this much; a killed process loses nothing
 
 
-# -- files, which form a chain of authenticated records (E17) ------------------------------------
+# -- files, which form a chain of authenticated records -------------------------------------------
 #     journals/local_rollouts/<incarnation>-<sequence>_<position>.log
 #
 # A record consists of its length, its payload, and an HMAC of the payload and the previous record's
@@ -156,7 +156,7 @@ def _order(fence: Fence) -> tuple[int, int]:
     return fence.incarnation, fence.sequence
 
 
-# -- entries, each leading from one consistent cut to the next (E16) -----------------------------
+# -- entries, each leading from one consistent cut to the next ------------------------------------
 
 
 @frozen
@@ -197,7 +197,7 @@ def replay(access: LogAccess, start: Cut, since: Fence | None) -> list[Cut]:
     The list has the state just before each new trainer checkpoint, and the state at the log's end.
     A checkpoint drops the rollouts that it was trained on, so a trainer that resumes from an
     earlier checkpoint needs an earlier state. Log files older than the snapshot `since` are
-    ignored, and nothing is unpickled (E18).
+    ignored, and nothing is unpickled.
     """
     cuts, state, position = [], _State(start), start.position
     decode = msgspec.msgpack.Decoder(LogEntry).decode
@@ -262,7 +262,7 @@ class _State:
         return Cut(list(self._histories.values()), schedule, position)
 
 
-# -- the writer, with group commit (E16, E19) ----------------------------------------------------
+# -- the writer, with group commit ----------------------------------------------------------------
 
 
 @define

@@ -1,4 +1,4 @@
-"""The two `data_plane` participants for TransferQueue (specs/adr/0006).
+"""The two `data_plane` participants for TransferQueue (docs/contributing/decisions.md).
 
 `TransferQueue` saves TransferQueue's own checkpoint. That consists of pickles without digests or
 fsync, and loading it checks only the number of storage units and is not transactional. So quiesce

@@ -1,4 +1,4 @@
-"""The procedure of the drill and of all checks: play a task, interrupt it, and compare (W98)."""
+"""The procedure of the drill and of all checks: play a task, interrupt it, and compare."""
 
 from __future__ import annotations
 

@@ -149,7 +149,7 @@ class Engine(SnapshotEngine):
     async def hand_over(self, *servers: str, seconds: Duration = 60.0) -> SaveOutcome:
         """Take a snapshot, then move the rollouts of some Gym servers to their other replicas.
 
-        If the save fails, the rollouts are still moved, as if their server had crashed (L11).
+        If the save fails, the rollouts are still moved, as if their server had crashed.
 
         Args:
             *servers: The names of the servers to vacate, such as "tools/1".

@@ -1,4 +1,4 @@
-"""The codec for an app that keeps its sessions in a dict (H53)."""
+"""The codec for an app that keeps its sessions in a dict."""
 
 from __future__ import annotations
 

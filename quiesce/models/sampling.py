@@ -1,4 +1,4 @@
-"""The parameters that decide from which distribution a model samples its tokens (W90)."""
+"""The parameters that decide from which distribution a model samples its tokens."""
 
 from __future__ import annotations
 

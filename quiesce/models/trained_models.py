@@ -1,4 +1,4 @@
-"""Tells the models that a job trains from the others on the same server (W78)."""
+"""Tells the models that a job trains from the others on the same server."""
 
 from __future__ import annotations
 

@@ -185,7 +185,7 @@ class CostTracker:
     async def _write_progress_periodically(self) -> None:
         """Write the job's progress to the status file periodically.
 
-        After a crash, the next trainer reads the file to count how much work was lost (W52).
+        After a crash, the next trainer reads the file to count how much work was lost.
         """
         clock, controller = asyncio.get_running_loop().time, self._controller
         interval_s = MIN_INTERVAL_S

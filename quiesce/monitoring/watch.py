@@ -200,7 +200,7 @@ class StatusReporter(participant.Observer):
                 self._monitor_task = None
 
     def _take_over_costs(self, root: Path) -> None:
-        """Load the last trainer's totals of lost time and work from its status file (W52).
+        """Load the last trainer's totals of lost time and work from its status file.
 
         This must happen before the current process overwrites that file.
         """

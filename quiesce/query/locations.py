@@ -217,7 +217,7 @@ def _is_root(path: Path) -> bool:
     return any(name == ROOT_FILE or names.is_snapshot(name) for name in os.listdir(path))
 
 
-# -- opening a root; a bucket is read through a temporary copy (F9.6) ----------------------------
+# -- opening a root; a bucket is read through a temporary copy ------------------------------------
 
 
 Files = Literal["none", "newest", "all"]

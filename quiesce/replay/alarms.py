@@ -1,4 +1,4 @@
-"""The signal handlers and the alarm that a rollout has in each of its threads (H27)."""
+"""The signal handlers and the alarm that a rollout has in each of its threads."""
 
 from __future__ import annotations
 

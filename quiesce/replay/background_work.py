@@ -1,4 +1,4 @@
-"""Follows the threads and processes that keep working while quiesce delays their run's call (H39).
+"""Follows the threads and processes that keep working while quiesce delays their run's call.
 
 The run's clock leaves that delay out, so such work seems to take less time than it did. It need
 not end for that to matter, because a shell or a worker passes on its result and stays.

@@ -1,4 +1,4 @@
-"""Lets an agent's code block on the event loop's thread while the server keeps working (H28).
+"""Lets an agent's code block on the event loop's thread while the server keeps working.
 
 The blocking call runs the event loop itself, but holds back the callbacks of all agents. As in
 plain asyncio, none of them can then see the caller's thread-local state or wait for its locks. A

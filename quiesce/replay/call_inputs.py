@@ -1,4 +1,4 @@
-"""Digests what a call depends on besides its body or its JSON arguments (H26).
+"""Digests what a call depends on besides its body or its JSON arguments.
 
 A replay repeats those inputs. A rerun has new ids and another order of events, so it has to check.
 """

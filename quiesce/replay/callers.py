@@ -1,4 +1,4 @@
-"""Decides for which run a thread calls a server, and which runs lack a model call (W77).
+"""Decides for which run a thread calls a server, and which runs lack a model call.
 
 A plain thread gets nothing of the run that starts it, because it may outlive that run and serve
 others. It acts for the run only during a call, and only while nothing shows that it is shared.
@@ -77,7 +77,7 @@ class Caller:
     has_outlived_turn: bool = False
     was_follower: bool = False
     child_mark: bytes | None = None
-    # Unlike empty sets, empty dicts give the garbage collector no work (H20).
+    # Unlike empty sets, empty dicts give the garbage collector no work.
     helpers: dict[Helper, None] = field(factory=dict)
     queues: dict[QueueUsers, None] = field(factory=dict)
     unreached: dict[int, str] = field(factory=dict, repr=False)

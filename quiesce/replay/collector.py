@@ -1,4 +1,4 @@
-"""Decides when a process with many runs does a full garbage collection (H19).
+"""Decides when a process with many runs does a full garbage collection.
 
 Python does one whenever the objects promoted to the oldest generation reach a quarter of its size,
 even if they have been freed since. The objects of a call that waits for the model get promoted, so

@@ -77,7 +77,7 @@ def calling_run() -> Any:
 
 
 def environment_call() -> Any:
-    """Return the call of a checkpointed method that is executing here, if any (H50)."""
+    """Return the call of a checkpointed method that is executing here, if any."""
     call = STEP_CALL.get()
     return call if call is not None and call.is_environment and CURRENT.get() is None else None
 

@@ -1,4 +1,4 @@
-"""Recognizes the ids that a run or a tool session has drawn, in the names that it uses (H29)."""
+"""Recognizes the ids that a run or a tool session has drawn, in the names that it uses."""
 
 from __future__ import annotations
 

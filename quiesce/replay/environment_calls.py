@@ -76,7 +76,7 @@ def construct(method: Method, init: Function, args: Any, kwargs: Any) -> None:
         has_hooks = options.complete and has_own_setstate(kind)
         origin = Origin(
             digest(arguments.as_json, "arguments"),
-            make if options.mode == "attach" else None,  # It makes the arguments look shared (E12).
+            make if options.mode == "attach" else None,  # It makes the arguments look shared.
             shares,
             arguments.values if has_hooks else {},
         )
@@ -233,7 +233,7 @@ class EnvironmentCall(StepCall):
 
     def close(self) -> None:
         self.run.environments.open_calls.discard(self)
-        self.own = self._bound = None  # They may refer to parts of the state (E12).
+        self.own = self._bound = None  # They may refer to parts of the state.
 
     @property
     def has_read_clock(self) -> bool:
@@ -291,7 +291,7 @@ class EnvironmentCall(StepCall):
     # -- the live call, in its step's context ----------------------------------------------------
 
     async def prepare(self) -> None:
-        """Restore what the call needs, and note on disk that it begins (H51)."""
+        """Restore what the call needs, and note on disk that it begins."""
         environment = self.environment
         must_mark = self._begin() or environment.attaches
         may_lack_session = self.closes and not self._needs_result

@@ -1,4 +1,4 @@
-"""Saves and restores the objects of `checkpointed` classes in an agent server's runs (H50, H51).
+"""Saves and restores the objects of `checkpointed` classes in an agent server's runs.
 
 Each call of such an object is a step, whose outcome also has the state that the call has left.
 """

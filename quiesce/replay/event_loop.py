@@ -2,7 +2,7 @@
 
 An agent loop's timers are delivered like replies, in a recorded order. They do not count the time
 for which the run is parked, because users put `asyncio.timeout(60)` around a model call and a pause
-of several minutes must not fail the rollout (H6).
+of several minutes must not fail the rollout.
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ def _unreplayable_io(name: str, what: str, kind: UnrecordedKind = CONNECTION) ->
 
 
 def _count_as_work(process: Any, run: Scheduler) -> None:
-    """Deliver the exit of a process as an event, after the time that it has really taken (H39)."""
+    """Deliver the exit of a process as an event, after the time that it has really taken."""
     starter = run.subtasks.executing()
     run.clock.note_new_work()
     offset_ns = run.clock.main.peek_ns() - run.clock.source()
@@ -241,7 +241,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
                 ready.append(handle)
 
     def stop(self) -> None:
-        """Stop the event loop. An agent that asks for that ends only its own rollout (L24)."""
+        """Stop the event loop. An agent that asks for that ends only its own rollout."""
         if (scope := SCOPE.get()) is None:
             super().stop()
         else:

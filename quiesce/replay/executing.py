@@ -1,4 +1,4 @@
-"""Tracks whose code each thread executes (L19), and keeps its exits from ending the process."""
+"""Tracks whose code each thread executes, and keeps its exits from ending the process."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def follow_callbacks(real: Any) -> Any:
 
 
 def _contain_exit(handle: Any, error: BaseException) -> None:
-    """Leave an exit to the code that awaits its task. If there is none, fail its rollout (L24)."""
+    """Leave an exit to the code that awaits its task. If there is none, fail its rollout."""
     task = getattr(handle._callback, "__self__", None)
     subtask = getattr(task, "subtask", None)
     if isinstance(task, asyncio.Task) and not (subtask and subtask.is_background):

@@ -1,4 +1,4 @@
-"""Lets a saved reply take its time on the clock of a run that runs again, without waiting (H26).
+"""Lets a saved reply take its time on the clock of a run that runs again, without waiting.
 
 The run's time limits then expire where they would have without a crash. Its own I/O is live,
 however, so the clock must not jump while another of its tasks or threads may be timing that.

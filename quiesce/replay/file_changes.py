@@ -1,4 +1,4 @@
-"""Finds what a call has changed in a run's temporary files, and makes those changes again (H50)."""
+"""Finds what a call has changed in a run's temporary files, and makes those changes again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Notes in their journals when runs meet in memory, other than at a lock or a semaphore (H42).
+"""Notes in their journals when runs meet in memory, other than at a lock or a semaphore.
 
 No journal has the order in which runs touch what they share. Those that take turns at a lock pass
 no data that way, whereas any other wait may guard some. A wake-up of a background task, such as a

@@ -1,4 +1,4 @@
-"""Recognizes calls to models on hosts that a job does not know, such as judges (W79).
+"""Recognizes calls to models on hosts that a job does not know, such as judges.
 
 Such a call has no effect but its reply, so it is recorded like a call to a stateless tool. Unlike
 that, it is sent by the agent's own client, as it would be without quiesce.

@@ -1,4 +1,4 @@
-"""The clock of an agent loop's run, which decides when its timers and replies are due (H6)."""
+"""The clock of an agent loop's run, which decides when its timers and replies are due."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ class RunClock(WorkClock):
     times, and each only after the loop has reacted to the one before.
 
     No reading of a thread's clock advances this one, so code that runs beside a held call uses up
-    none of that call's time limits. The threads' clocks get ahead of it instead (H39).
+    none of that call's time limits. The threads' clocks get ahead of it instead.
 
     Attributes:
         main: The clock of the run's code on the event loop, which the scheduler provides.
@@ -459,7 +459,7 @@ class RunClock(WorkClock):
             self._watch.set(max(self._seen_s, self._watch.read_s() - spared_s))
         self._peers_delayed_s += delay_s
 
-    # -- the clocks that the run's code reads (H39) --------------------------------------------
+    # -- the clocks that the run's code reads -----------------------------------------------------
 
     @property
     def source(self) -> Source:
@@ -525,7 +525,7 @@ class RunClock(WorkClock):
         super().take_back(stall_s)
         self.main.resume_at(self.shown_ns())
 
-    # -- times that cannot be known (H39) ------------------------------------------------------
+    # -- times that cannot be known ---------------------------------------------------------------
 
     def on_long_hold(self, held_s: float) -> None:
         run = self._watched

@@ -2,7 +2,7 @@
 
 This makes the agent loop a function of its events and their order. The journal records that order,
 and a replay delivers the same events again. A run is idle when the event loop has run every ready
-callback and none of them has scheduled another callback of this run (specs/adr/0015).
+callback and none of them has scheduled another callback of this run.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ class PendingEvent:
         key: The event's kind and number, as in `Event.key`.
         deliver: Delivers the event.
         is_obsolete: Returns True if nothing waits for the event any more.
-        sent_ns: For an event of a thread or process, the time on its clock (H39).
+        sent_ns: For an event of a thread or process, the time on its clock.
     """
 
     key: tuple[str, int]
@@ -214,7 +214,7 @@ class Scheduler(RunState):
         sources: Give the run its own replayable clocks and randomness.
         clock: With "real", the run's code reads the true time.
         holds: The holds that the run's clock leaves out.
-        salt: For a rerun, a new seed for the random values that must not recur (H26).
+        salt: For a rerun, a new seed for the random values that must not recur.
     """
 
     superseded = False  # set when a successor run takes over this run's history
@@ -222,14 +222,14 @@ class Scheduler(RunState):
     has_absent_peers = False  # whether it may wait for runs that this process has yet to replay
     has_met_peers = False  # whether it has woken another run, or been woken by one
     has_skipped_step = False  # whether it has taken the outcome of a user's step from its journal
-    has_attached_tool = False  # whether it has called a tool whose session outlives a crash (H54)
-    has_lost_session = False  # whether it has closed a session that it could not find again (H51)
-    has_unchecked_session = False  # whether it may have expired, or lacks or repeats calls (H47)
+    has_attached_tool = False  # whether it has called a tool whose session outlives a crash
+    has_lost_session = False  # whether it has closed a session that it could not find again
+    has_unchecked_session = False  # whether it may have expired, or lacks or repeats calls
     # After a crash, this replaces it with a rerun. The flag says whether that executes its steps.
     on_rerun: Callable[[str, bool], object] | None = None
     step_marks: StepMarks | None = None  # created at its first step
-    environments: Any = None  # its checkpointed objects, once it has any (H50)
-    abandoned_steps: Sequence[Entry] = ()  # those of the run whose sessions it replaces (H52)
+    environments: Any = None  # its checkpointed objects, once it has any
+    abandoned_steps: Sequence[Entry] = ()  # those of the run whose sessions it replaces
     leaves_sessions = False  # whether it was cancelled for a run that may continue in its sessions
     is_saved = True  # whether a restore can continue it
     has_loop_ended = False  # From then on, the calls that it has left open hold up no replay.
@@ -273,7 +273,7 @@ class Scheduler(RunState):
         self._numbers = itertools.count(1)
         self._step_calls: dict[str, int] = {}  # by name
         self.connected_steps: dict[str, None] = {}  # those that have used a connection and returned
-        self.unconfirmed_sessions: set[str] = set()  # an earlier run's, until known to exist (H51)
+        self.unconfirmed_sessions: set[str] = set()  # an earlier run's, until known to exist
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
         self.has_real_clock = clock == "real"
         self.readings = ReadingCount()
@@ -325,7 +325,7 @@ class Scheduler(RunState):
                 self._leave_lost_run(action)
 
     def _leave_lost_run(self, action: Unrecorded) -> None:
-        """Keep an action from reaching what the lost run has made since its last save (H46)."""
+        """Keep an action from reaching what the lost run has made since its last save."""
         if action.kind == CONNECTION and self.has_skipped_step:
             self.run_again(action, with_steps=True)
         if not self._id_salt:
@@ -367,7 +367,7 @@ class Scheduler(RunState):
         return (self.clock.event_us + main.last_ns // 1000 - main.span_us) / 1e6
 
     def keep_time(self, place: str) -> None:
-        """Bring `time` up to date after blocking work on the event loop, also in a replay (H39)."""
+        """Bring `time` up to date after blocking work on the event loop, also in a replay."""
         if not self.over and self.jobs.current() is None:
             self.clock.main.keep_time(place, is_live=self.replayed.is_set())
 
@@ -651,7 +651,7 @@ class Scheduler(RunState):
             self._next_check.cancel()
         self._next_check = self.loop.real_call_at(self.loop.real_time() + delay_s, self.mark_active)
 
-    # -- replays of runs that wait for each other (H25) ----------------------------------------
+    # -- replays of runs that wait for each other -------------------------------------------------
 
     def _peers(self) -> Iterator[Scheduler]:
         return (run for run in _UNFINISHED if run is not self and run.loop is self.loop)
@@ -754,7 +754,7 @@ class Scheduler(RunState):
         return any(self.journal.entry(number).abandoned for number in self._replies)
 
     def abandon_replay(self) -> None:
-        """Go live at this point of a replay, whose journal has become that of a rerun (H40)."""
+        """Go live at this point of a replay, whose journal has become that of a rerun."""
         self._unordered = None
         self._finish_replay()
         self.mark_active()
@@ -824,7 +824,7 @@ class Scheduler(RunState):
             self.enqueue_outcome(number, error)
 
     def release(self) -> None:
-        """Break a finished run's reference cycles, to free it without the collector (H20).
+        """Break a finished run's reference cycles, to free it without the collector.
 
         Do not call this for a cancelled run, whose code may still use its transport.
         """
@@ -953,7 +953,7 @@ class Scheduler(RunState):
 
 
 async def freeze_saved_runs() -> bool:
-    """Stop the runs that a restore will replay, and return whether there are any (H49).
+    """Stop the runs that a restore will replay, and return whether there are any.
 
     If so, the others have been unwound, and the process must exit without cancelling any task.
     """

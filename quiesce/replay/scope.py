@@ -1,4 +1,4 @@
-"""The state that an agent's code would have to itself in a process of its own (H27, H28)."""
+"""The state that an agent's code would have to itself in a process of its own."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ class SeededGenerators:
         return len(_FORKS) != self._forks
 
     def of(self, library: Library) -> SharedGenerator:
-        """Return the library's generator. A fork has a new one from its fork point on (B5)."""
+        """Return the library's generator. A fork has a new one from its fork point on."""
         name = f"{library} {self._journal.seed[:16]}"
         if name not in self._generators:
             self._generators.setdefault(name, SharedGenerator(name, library, self._journal))

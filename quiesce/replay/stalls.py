@@ -1,4 +1,4 @@
-"""Keeps an agent's wait on the event loop's thread from hanging its process (H28).
+"""Keeps an agent's wait on the event loop's thread from hanging its process.
 
 Recorded calls need that thread. An agent may block it until one of them ends, on a built-in lock,
 a pipe or a sleep. No patch sees all such waits, but a signal interrupts them, and its handler can

@@ -1,12 +1,12 @@
-"""Notes on disk which steps of a rollout have begun to use a connection (H47).
+"""Notes on disk which steps of a rollout have begun to use a connection.
 
 A snapshot cannot show what a run did afterwards. So each rollout with such steps has a file with
 their call numbers, which is synced before they begin. A run continues on what those steps have set
 up only if its journal has all their outcomes. A missing file proves nothing, so errors are ignored.
 
 A step that asks for its key adds a line with that key and a digest of its inputs. The next run may
-then repeat it, but must do so before any other step (H51). Calls to an attached tool are noted in
-the same way (H54).
+then repeat it, but must do so before any other step. Calls to an attached tool are noted in
+the same way.
 
 A copy of that file lacks what the run did later. No program can copy a file's change time, and
 renaming a folder or mounting it elsewhere leaves that time alone. So a second file gets a *stamp*

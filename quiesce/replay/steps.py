@@ -333,7 +333,7 @@ class StepCall:
         self._check_session(has_failed=ending.error is not None)
         return self._keep(ending, outcome)
 
-    # -- changes to what it is given (H55) -------------------------------------------------------
+    # -- changes to what it is given --------------------------------------------------------------
 
     @contextlib.contextmanager
     def _watching(self, bound: Any) -> Iterator[list[object]]:
@@ -359,7 +359,7 @@ class StepCall:
     def note_change(self, what: str) -> None:
         self.run.note_unrecorded(STEP_CHANGE, f"has the step {self.name}, whose {what}", _CHANGES)
 
-    # -- connections (H47) -----------------------------------------------------------------------
+    # -- connections ------------------------------------------------------------------------------
 
     def _begin(self) -> bool:
         """Watch the function's connections, and return whether to mark it before it starts."""
@@ -368,7 +368,7 @@ class StepCall:
         if (marks := self.run.step_marks) is not None:
             self._key = marks.take_key(self._number, self._name_and_inputs)
             self._is_unsafe = not self._key and marks.forbids_new_step
-            if self._key:  # Its server has had the downtime, which no limit in it counts (H51).
+            if self._key:  # Its server has had the downtime, which no limit in it counts.
                 self.run.clock.is_uncertain = True
         return not self.is_repeatable and bool(self.run.has_noted(STEP_CONNECTION))
 
@@ -427,7 +427,7 @@ class StepCall:
             run.connected_steps[self.name] = None
 
     def _note_times(self, bound: Any, result: object) -> None:
-        """Note if a time passes between the run's clock and the step's true one (H39)."""
+        """Note if a time passes between the run's clock and the step's true one."""
         if (run := self.run) is not None and run.readings.by_step:
             call_inputs.note_times(run, [*call_inputs.given_to(bound), result])
 

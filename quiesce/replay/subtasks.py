@@ -1,4 +1,4 @@
-"""Records which task or thread of a run makes each model call, and who waits for it (W77).
+"""Records which task or thread of a run makes each model call, and who waits for it.
 
 Everything here is an observation of the run, and times are positions in one sequence of such
 observations. A replay makes them again, so none is saved.
@@ -359,7 +359,7 @@ class Subtasks:
         has_several_conversations: Whether a model call after its first has continued none of its
             own turns. Such a call may be another run's.
         may_wait_unseen: Whether it has slept or used a thread, where no wake-up shows a wait.
-        has_waited_in_step: Whether one of its steps has polled, or met a time limit (H42).
+        has_waited_in_step: Whether one of its steps has polled, or met a time limit.
         step_waits: After a crash, a function for each wait of a step that says whether it is open.
         on_wait_expired: Called in any thread, with the arguments of `note_wait_expired`.
         timer_at: When a timer or a sleep last ended in any of them.

@@ -1,4 +1,4 @@
-"""Gives a run temporary names that repeat in the next run of its history (H30).
+"""Gives a run temporary names that repeat in the next run of its history.
 
 A run keeps its temporary files in one folder, which is named after the history's seed, and locks
 that folder. The folder has the sticky bit for as long as nothing else may need its contents. So an
@@ -71,7 +71,7 @@ class TemporaryFiles:
     def __init__(self, seed: str) -> None:
         self._seed = seed
         self._folder: _Folder | None = None
-        # The garbage collector does not track dicts of strings (H20).
+        # The garbage collector does not track dicts of strings.
         self._paths: dict[str, None] = {}
         self._counts: dict[str, int] = {}
         self._lock = threading.RLock()

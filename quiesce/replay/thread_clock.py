@@ -1,4 +1,4 @@
-"""The clock that one thread of a run reads (H39).
+"""The clock that one thread of a run reads.
 
 It runs in real time, and is set only when the thread resumes from a wait that quiesce may have
 prolonged. A span is the time from one recorded event to the next. Each reading is recorded under

@@ -147,7 +147,7 @@ class ThreadJobs:
         self._of_steps: dict[Future[Any], None] = {}
 
     def note_wait_for_loop(self, future: Any) -> None:
-        """Note that a thread needs the event loop until this future is done (H28)."""
+        """Note that a thread needs the event loop until this future is done."""
         self.waits_for_loop[future] = None
         future.add_done_callback(self.waits_for_loop.pop)
 
@@ -191,7 +191,7 @@ class ThreadJobs:
         work.add_done_callback(self._of_steps.pop)
 
     def withdraw_queued(self) -> None:
-        """Keep the jobs that still wait for a thread from starting beside the next run (H31)."""
+        """Keep the jobs that still wait for a thread from starting beside the next run."""
         for job in list(self._jobs.values()):
             job.is_withdrawn = not job.thread
 
@@ -469,6 +469,6 @@ def _function_name(work: Any) -> str:
 
 
 def run_now(handle: asyncio.Handle) -> None:
-    """Run the handle's callback immediately, unless it was cancelled or has to wait (H28)."""
+    """Run the handle's callback immediately, unless it was cancelled or has to wait."""
     if not (handle.cancelled() or (BLOCKED and hold_back(handle))):
         handle._run()  # uses the handle's context, and reports errors to the loop's handler

@@ -1,4 +1,4 @@
-"""Finds out from outside a thread whether it waits for another one (H6)."""
+"""Finds out from outside a thread whether it waits for another one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides which of a worker thread's waits count on its clock (H39).
+"""Decides which of a worker thread's waits count on its clock.
 
 A wait that a call or a rollout's code ends may have been prolonged by quiesce, so the thread then
 continues at its run's time. Any other wait, as for a process or a timeout, takes real time.

@@ -1,4 +1,4 @@
-"""Replays a run whose events cannot recur in order, because it waits for other runs (H25).
+"""Replays a run whose events cannot recur in order, because it waits for other runs.
 
 Rollouts that share a semaphore, a pool or a polled flag wait at other points after a restore than
 before it. Such a replay is one more valid execution of the loop: each call gets the recorded reply

@@ -1,4 +1,4 @@
-"""Measures a rollout's time as it would have passed without quiesce (H6).
+"""Measures a rollout's time as it would have passed without quiesce.
 
 A call that begins at time t, and on which its server works for d seconds, ends at t + d, however
 long quiesce has delayed it. A rollout's clock never runs ahead of any of its open calls. While it
@@ -422,7 +422,7 @@ class WorkClock:
         return at_s
 
     def take_back(self, stall_s: float) -> None:
-        """Leave out a time for which another run has blocked the event loop (L19)."""
+        """Leave out a time for which another run has blocked the event loop."""
         if self._watch.is_running:
             self._watch.set(max(self._seen_s, self._watch.read_s() - stall_s))
         for call in self.calls.values():

@@ -1,4 +1,4 @@
-"""`quiesce run --rescore`: computes a run's results again, without calling the model (B8).
+"""`quiesce run --rescore`: computes a run's results again, without calling the model.
 
 Each rollout is replayed with the current code up to the model's last reply. Whatever follows that,
 which is the grader, runs live. A rollout that would need another reply keeps its result.

@@ -76,7 +76,7 @@ class ResultsFile:
 
     The results of each task are appended together, and only once. With `retry_failed`, the tasks
     that have a failed rollout move to `retried.jsonl`, and return once those were played again. So
-    do the tasks that have lost a line to damage (F13.4).
+    do the tasks that have lost a line to damage.
     Only the summary's chosen tasks are retried for their failures.
 
     Raises:

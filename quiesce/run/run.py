@@ -199,7 +199,7 @@ class BatchRun:
                 chosen.close()
 
     async def sync(self, *, has_new_results: bool) -> None:
-        """Give the folder and the bucket the same results and histories, and play nothing (F9.10).
+        """Give the folder and the bucket the same results and histories, and play nothing.
 
         Afterwards this folder has written the newest snapshot, so no start replaces its files.
 

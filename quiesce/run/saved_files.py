@@ -1,4 +1,4 @@
-"""Puts the files of a run into its snapshots, so that a bucket has its results too (F9.10)."""
+"""Puts the files of a run into its snapshots, so that a bucket has its results too."""
 
 from __future__ import annotations
 

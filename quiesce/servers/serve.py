@@ -133,14 +133,14 @@ def served(
 
 class _ServerTask(asyncio.Task[None]):
     def cancel(self, msg: Any = None) -> bool:
-        """Exit at once if a rollout cancels all tasks, so that the supervisor sees which (L21)."""
+        """Exit at once if a rollout cancels all tasks, so that the supervisor sees which."""
         if executing.current_watch() is not None:
             os._exit(1)
         return super().cancel(msg)
 
 
 def _outlast_exits(task: asyncio.Task[None]) -> None:
-    """Run the server's task to its end, even if code of no known rollout calls `sys.exit` (L24)."""
+    """Run the server's task to its end, even if code of no known rollout calls `sys.exit`."""
     while not task.done():
         try:
             task.get_loop().run_until_complete(task)

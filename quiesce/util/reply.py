@@ -22,7 +22,7 @@ _CONNECTION_HEADERS = frozenset(
 )
 # Sent with every request, because a loop's client may accept encodings that we cannot decode (W37).
 UNCOMPRESSED = {"accept-encoding": "identity"}
-# Marks a model server's error that the sampled text caused. Such a call is never repeated (G16).
+# Marks a model server's error that the sampled text caused. Such a call is never repeated.
 UNPARSABLE = ("x-quiesce-unparsable", "yes")
 PICKLED = ("content-type", "application/x-python-pickle")  # marks such an outcome of a step
 MAX_DIGITS = 18  # so that a number in a header fits into 64 bits

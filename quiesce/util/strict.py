@@ -3,7 +3,7 @@
 By default, cattrs converts "300", 1.9 and True to numbers and drops unknown keys. Here every value
 must have its declared type, and all bad keys are reported at once. A snapshot has hundreds of
 thousands of records, nearly all valid, so msgspec parses them first and cattrs examines only what
-msgspec rejects (specs/adr/0026).
+msgspec rejects.
 """
 
 from __future__ import annotations

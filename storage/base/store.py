@@ -296,7 +296,7 @@ class BaseStore(Store, Generic[D]):
     async def fence(self) -> Fence:
         """Return the fencing token for a new operation, greater than all earlier ones.
 
-        The token determines a snapshot's id, so ids that existing folders use are skipped (F6.8).
+        The token determines a snapshot's id, so ids that existing folders use are skipped.
         If the disk fails or takes more than a second, no ids are skipped. A disk problem is left
         for `begin` to report.
         """
@@ -615,7 +615,7 @@ class BaseStore(Store, Generic[D]):
         """Delete the snapshots that retention no longer needs.
 
         When the user explicitly restores an older snapshot, the later ones are abandoned. The
-        newest `keep_latest` of those are retained too (F4.4). Snapshots abandoned in other ways,
+        newest `keep_latest` of those are retained too. Snapshots abandoned in other ways,
         and folders with unknown names, are never deleted (F6).
 
         Args:

@@ -1,4 +1,4 @@
-"""Uploads snapshot files to the trainer's bucket from the node that wrote them (C7)."""
+"""Uploads snapshot files to the trainer's bucket from the node that wrote them."""
 
 from __future__ import annotations
 

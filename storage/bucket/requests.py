@@ -83,7 +83,7 @@ _WINDOW = 4  # pieces of one object in flight at a time
 
 # -- creating a client -----------------------------------------------------------------------------
 # obstore reads only environment variables, so botocore is used to read the AWS profiles in ~/.aws,
-# including SSO, roles and credential processes (F9.9).
+# including SSO, roles and credential processes.
 
 
 def create_client(url: str) -> ObjectStore:
@@ -234,7 +234,7 @@ def as_os_error(error: BaseException, store: ObjectStore, step: str, where: str)
     """Convert an obstore error to an OSError with advice.
 
     `step` names the failed operation, and `where` the object. The default errno is EREMOTEIO, which
-    callers treat as a network failure and not as a damaged snapshot (F3.5).
+    callers treat as a network failure and not as a damaged snapshot.
     """
     code, why = portable.REMOTE_IO_ERROR, summarize_error(error)
     if _NO_BUCKET.search(why):
@@ -451,7 +451,7 @@ class Bucket:
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring missing ones.
 
-        If deletions fail, the OSError says how many objects may remain (F9.8).
+        If deletions fail, the OSError says how many objects may remain.
         """
         gone = list(names)
         try:

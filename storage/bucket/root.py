@@ -76,7 +76,7 @@ class BucketRoot(Root):
             return "anyone who can write to the bucket"
         return super()._other_writers()
 
-    # -- a mistaken URL (F5.6) -----------------------------------------------------------------
+    # -- a mistaken URL ---------------------------------------------------------------------------
 
     def _root_near(self) -> str | None:
         """Return the URL of a root below this one, which the user may have meant, or None."""
@@ -97,7 +97,7 @@ class BucketRoot(Root):
                 return f"part of a root: use {above}"
         return unexpanded(self.name)
 
-    # -- signing (F10.5) -----------------------------------------------------------------------
+    # -- signing ----------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def maintenance_lock(self) -> Iterator[None]:

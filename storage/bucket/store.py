@@ -162,7 +162,7 @@ class BucketStore(FolderStore):
         finally:
             upload.end()
 
-    # These two serve a job on a cluster, whose nodes upload large files themselves (C7).
+    # These two serve a job on a cluster, whose nodes upload large files themselves.
     async def address_for_nodes(self) -> BucketAddress:
         identity = await self._run(durable.read_file, self.root / "root.json", LIMIT_BYTES)
         return BucketAddress(self._place, identity)

@@ -110,7 +110,7 @@ class Upload:
 
     Attributes:
         tails: What the bucket lacks, by the name that it gets as an object of its own.
-        done_by_nodes: The names in `tails` that other nodes have uploaded (C7).
+        done_by_nodes: The names in `tails` that other nodes have uploaded.
     """
 
     def __init__(self, bucket: Bucket, uploaded: Uploaded, draft: FolderDraft) -> None:

@@ -1,4 +1,4 @@
-"""Resolves paths that users type, and catches common mistakes in them (F5.5)."""
+"""Resolves paths that users type, and catches common mistakes in them."""
 
 from __future__ import annotations
 

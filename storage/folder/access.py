@@ -100,7 +100,7 @@ def exposure_warning(root: Path, access: Access, *, signed: bool, name: str = ""
     """Return a warning if unintended users can write to the root or replace it, or else "".
 
     The warning names the folders, the risk and the commands that fix it. Such permissions are
-    tolerated, because container volumes are often world-writable (F7.6). `signed` says whether
+    tolerated, because container volumes are often world-writable. `signed` says whether
     snapshots are signed, which lowers the risk. `name` is the bucket's URL if `root` is its local
     copy.
     """

@@ -52,7 +52,7 @@ class FolderDraft(BaseDraft):
         spare: What the folder held when it was taken over from a pruned snapshot.
         synced_parts: The parts whose directories this process has fsynced.
         reported_parts: The parts that sealing does not look at, because their files are known to
-            be as reported, and fsynced (C8).
+            be as reported, and fsynced.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class FolderDraft(BaseDraft):
         parts = tuple(f"{part}/" for part in self.reported_parts)
         folders = {path.rpartition("/")[0] for path in self._files if path.startswith(parts)}
         above = {parent for folder in folders for parent in Path(folder).parents[:-1]}
-        # One is missing if all of its files stay on their nodes (C7).
+        # One is missing if all of its files stay on their nodes.
         return [self.path / folder for folder in above if durable.exists(self.path / folder)]
 
 

@@ -1,4 +1,4 @@
-"""Finds the signing key, for stores and for the command alike (F10.1).
+"""Finds the signing key, for stores and for the command alike.
 
 It comes from a file that only its owner can read, or from the environment, so `ps` never shows it.
 """

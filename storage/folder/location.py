@@ -1,4 +1,4 @@
-"""Detects a root path that is probably not what the user meant (F5.6)."""
+"""Detects a root path that is probably not what the user meant."""
 
 from __future__ import annotations
 

@@ -148,7 +148,7 @@ def _abandonment(by: LineageRecord | None) -> Abandonment:
     return Abandonment(AbandonReason.REPLACED, by.made_s, by.restored)
 
 
-# -- manual pruning (F4.5, F4.6) -------------------------------------------------------------------
+# -- manual pruning -------------------------------------------------------------------------------
 
 
 @frozen
@@ -263,7 +263,7 @@ def _delete(root: Root, pruned: Pruned) -> Pruned:
     return pruned
 
 
-# -- renaming a snapshot back (F6.9) ---------------------------------------------------------------
+# -- renaming a snapshot back ---------------------------------------------------------------------
 
 
 @frozen
@@ -344,7 +344,7 @@ def _is_intact(snapshot: Path, key: bytes | None) -> bool:
     return True
 
 
-# -- signing (F10.3 to F10.5) ----------------------------------------------------------------------
+# -- signing --------------------------------------------------------------------------------------
 
 
 @frozen

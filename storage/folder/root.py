@@ -446,7 +446,7 @@ class Root(BaseRoot):
     def empty_trash(self) -> None:
         """Try again to delete the folders whose deletion failed earlier.
 
-        On NFS, for example, a folder cannot be deleted while one of its files is open (F8.6).
+        On NFS, for example, a folder cannot be deleted while one of its files is open.
         """
         for trash in sorted(self._undeleted):
             with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Reuses a pruned snapshot's folder for the next save (F8.9).
+"""Reuses a pruned snapshot's folder for the next save.
 
 Successive snapshots mostly have the same directories, with links to the same logs. Creating,
 fsyncing and deleting those for each save would cost more than writing what changed.

@@ -76,7 +76,7 @@ class DiskExecutor:
         """Cancel snapshot writes, and wait up to `within_s` for disk work and the tasks `others`.
 
         Returns the names of the tasks that are still running. A thread that is writing snapshot
-        files gets an OSError at its next record (F6.10).
+        files gets an OSError at its next record.
         """
         for part in list(self.parts):
             part.drop()
@@ -118,13 +118,13 @@ class FolderStore(BaseStore[FolderDraft]):
             QUIESCE_KEY, or else QUIESCE_KEY_FILE, if either is set (F3.2).
 
     Raises:
-        ValueError: `root` cannot be a root, for example it is a snapshot or a URL (F5.5, F5.6).
+        ValueError: `root` cannot be a root, for example it is a snapshot or a URL.
     """
 
     _drafts = FolderDraft
     _root: Root
     reported_parts = frozenset[str]()  # A job on a cluster sets this for its drafts.
-    saves_often = False  # A job sets this, so that its snapshots share all they can (F8.9).
+    saves_often = False  # A job sets this, so that its snapshots share all they can.
 
     def __init__(
         self,
@@ -248,7 +248,7 @@ class FolderStore(BaseStore[FolderDraft]):
                 spare = Spare.of(path)
                 # A copy would take up space, and no writer could reuse it.
                 spare.trim(path, {it for it in wanted if durable.stat_path(path / it).st_nlink > 1})
-                # NFS only hides a file that a reader has open, and that would fail the seal (F8.6).
+                # NFS only hides a file that a reader has open, and that would fail the seal.
                 if tree.files_below(path).keys() == spare.files:
                     self._spare = path, spare
             if self._spare is None:

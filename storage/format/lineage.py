@@ -292,6 +292,6 @@ def prunable_abandoned(left: Sequence[AbandonedSnapshot], keep_latest: int) -> l
     """Return the abandoned snapshots of `left` (newest first) that retention may delete.
 
     A snapshot qualifies only if it was abandoned because the user explicitly restored another one.
-    The newest `keep_latest` such snapshots are retained (F4.4).
+    The newest `keep_latest` such snapshots are retained.
     """
     return [entry.snapshot for entry in left if entry.on_purpose][keep_latest:]

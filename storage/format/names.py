@@ -131,7 +131,7 @@ def name_in(root: Path, folder: str | Path) -> str:
 
 
 def long_id(text: str) -> str:
-    """Expand a short snapshot id such as `2-5` to `snapshot_000002-000005` (F5.7).
+    """Expand a short snapshot id such as `2-5` to `snapshot_000002-000005`.
 
     Other text is returned unchanged.
     """

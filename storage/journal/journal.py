@@ -2,7 +2,7 @@
 
 An agent loop is a function of its task and of the events that it receives. Running it again and
 delivering the same events in the same order brings it back to the same state. A call that differs
-from the next recorded one is a mismatch (specs/adr/0015).
+from the next recorded one is a mismatch.
 """
 
 from __future__ import annotations
@@ -91,16 +91,16 @@ class Entry:
             is stored for reading; replay compares `digest` instead.
         times_ms: When the call began and, if it has, when it ended, on the rollout's clock. It is
             empty for an agent server's loops, whose events have the times, unless the reply was
-            recorded before its time had come (H6), or the rollout has run again since.
+            recorded before its time had come, or the rollout has run again since.
         unused: The rollout ran again without repeating the call, which therefore does not count.
         inputs: A digest of a tool call's headers or a step's variables, which a rerun compares too.
-        holds_images: `request` is verbatim, so the call's row need not contain its images (T4).
+        holds_images: `request` is verbatim, so the call's row need not contain its images.
         last_overlap: If it overlapped other calls to its session, the highest number among them and
             itself, or else 0. Their revisions are in the order in which they ended (W97).
-        untimed_ms: For how much longer than the run's clock says its server may have worked (H39).
+        untimed_ms: For how much longer than the run's clock says its server may have worked.
             It is negative if that may have been for a shorter time.
         preceded_by: If it is a failed call to a model, the calls that any run had made by the time
-            it got that failure, as ranges from a first to a last number. They are no retries (W88).
+            it got that failure, as ranges from a first to a last number. They are no retries.
             A call leaves them when a run makes it as a reaction to the failure. One that a rerun
             makes again under a new number joins them.
     """
@@ -132,7 +132,7 @@ class Entry:
         """Whether this is a turn, which is a finished model call that generated something."""
         if self.call is None or self.outcome is None or self.no_turn:
             return False
-        return self.outcome.good or self.row is not None  # An error may have tokens too (G16).
+        return self.outcome.good or self.row is not None  # An error may have tokens too.
 
     @property
     def shared(self) -> bool:
@@ -152,14 +152,14 @@ class Entry:
 
     @property
     def other_model(self) -> str:
-        """The untrained model on the policy's server that answered this call, or "" (W78)."""
+        """The untrained model on the policy's server that answered this call, or ""."""
         if self.no_turn and not self.abandoned and isinstance(self.outcome, Reply):
             return unquote(dict(self.outcome.headers).get(OTHER_MODEL, ""))
         return ""
 
     @property
     def is_other_host(self) -> bool:
-        """Whether the call went to a model outside the job, whose `server` is a URL (W79)."""
+        """Whether the call went to a model outside the job, whose `server` is a URL."""
         return "://" in self.server
 
     def is_preceded_by(self, number: int) -> bool:
@@ -186,7 +186,7 @@ class Event(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_field
         at_us: The run's monotonic time at delivery.
         wall_us: The run's wall-clock time at delivery.
         ahead_us: How far the clocks that the loop reads were ahead of those two, which its timers
-            follow, because its code had kept running during holds (H39).
+            follow, because its code had kept running during holds.
     """
 
     kind: str
@@ -372,8 +372,8 @@ class Record(IncrementalHistory[Entry]):
         resumptions: The resumptions, oldest first.
         earlier: For a part, the entries before it, whose replies it may quote.
         unrecorded: What the rollout did outside the journal.
-        suspects: The evidence that its calls have caused an outage, as its server encodes it (W93).
-        max_turns: The limit of its newest run, if that had one (O6).
+        suspects: The evidence that its calls have caused an outage, as its server encodes it.
+        max_turns: The limit of its newest run, if that had one.
         trained_models: The models whose calls counted towards that limit, if not all did.
     """
 
@@ -779,7 +779,7 @@ class Journal:
 
     @property
     def seed(self) -> str:
-        """The random seed now in effect: that of the last fork point passed, or the first (B5)."""
+        """The random seed now in effect: that of the last fork point passed, or the first."""
         for fork in self.forks[::-1]:
             if fork.event <= self.delivered:
                 return fork.seed

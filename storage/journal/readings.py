@@ -1,4 +1,4 @@
-"""Stores the clock readings of one thread as a text that only grows at its end (H39).
+"""Stores the clock readings of one thread as a text that only grows at its end.
 
 The text is a series of words. `@120` moves the current span 120 microseconds on. `2:450` is a
 reading at the third place, 450 nanoseconds after the previous one or the start of the span. A place

@@ -22,13 +22,13 @@ class ResumePlan:
         journal: The calls to replay, or None to begin with an empty journal.
         sessions: "trust" if the tool sessions match that journal. "rebuild_on_demand" if a server
             may have lost one. "rebuild_first" if some are ahead of the journal or belong to
-            another rollout, so that no new call may be sent until they are rebuilt (B3).
+            another rollout, so that no new call may be sent until they are rebuilt.
         stale_sessions: For "rebuild_first", the servers of those sessions.
         go_backs_left: How often a replay that diverges may continue from its last matching call.
             At 0, the rollout starts over instead.
         is_fork: The journal comes from another rollout, so the run cannot start over.
         way: "replay" to repeat the journal's events in order. "rerun" to run live and reuse the
-            saved replies (H26). "rerun_with_steps" to execute the recorded steps again as well.
+            saved replies. "rerun_with_steps" to execute the recorded steps again as well.
     """
 
     cause: Literal["", "restored", "recovered", "forked", "rescored"] = ""
@@ -53,7 +53,7 @@ class ResumePlan:
     def with_way(self) -> ResumePlan:
         """Return the plan with the way to resume that its journal needs."""
         if self.cause == "rescored" and self.journal and can_rerun_objects(self.journal):
-            return evolve(self, way="rerun_with_steps")  # The new grader may be a method (H50).
+            return evolve(self, way="rerun_with_steps")  # The new grader may be a method.
         actions = self.journal.unrecorded if self.journal else ()
         lacks_order = any(action.kind == EVENT for action in actions)
         if self.sessions == "rebuild_first":  # Only a replay can rebuild sessions in advance.
@@ -76,11 +76,11 @@ class ResumePlan:
 
     @property
     def lacks_step_files(self) -> bool:
-        """Whether the run skips steps that have worked on its temporary files (H30)."""
+        """Whether the run skips steps that have worked on its temporary files."""
         return self._has_step_files and self.way != "rerun_with_steps"
 
     def has_new_judge(self, diverged: Journal) -> bool:
-        """Return whether a rescoring has diverged at a judge, and still needs later turns (B8)."""
+        """Return whether a rescoring has diverged at a judge, and still needs later turns."""
         if self.cause != "rescored" or self.way != "replay":
             return False
         left = diverged.unclaimed()
@@ -98,7 +98,7 @@ class ResumePlan:
     def going_back(self, diverged: Journal) -> ResumePlan:
         """Return the plan for retrying a failed replay, up to the last point that matched.
 
-        `diverged` is that replay's journal. Its later calls and events are dropped (B2).
+        `diverged` is that replay's journal. Its later calls and events are dropped.
         """
         matched = truncated(diverged.record(), diverged.issued, diverged.delivered)
         revisions = _revisions(Journal(matched))

@@ -1,4 +1,4 @@
-"""The saved calls of a rollout that runs again, each of which answers one equal request (H26).
+"""The saved calls of a rollout that runs again, each of which answers one equal request.
 
 They stay in the journal meanwhile, so a snapshot of a rollout that is catching up loses nothing.
 """
@@ -25,7 +25,7 @@ from quiesce.storage.journal.journal import (
 from quiesce.util.reply import Reply
 
 FUTURE = "concurrent.futures.Future"  # names the job, and the step, of a future that a run awaits
-# These begin the names of the steps that are calls of checkpointed objects (H50, H51).
+# These begin the names of the steps that are calls of checkpointed objects.
 PICKLED_OBJECT, ATTACHED_OBJECT = "checkpointed/", "attached/"
 NEW_IDS = "x-quiesce-new-ids", "yes"  # marks such a call that has drawn an id or a secret
 UNTRAINED_CALL = "episode.call"  # names the step that has the reply to an episode's untrained call
@@ -123,11 +123,11 @@ class SavedCalls:
         on_difference: Called with a description of the first difference.
         is_rescored: Whether the policy refuses new turns. A new call to it is then a judge's, which
             ends no series.
-        was_replay: Whether the run began as a replay (H40). A new call may then be work for
+        was_replay: Whether the run began as a replay. A new call may then be work for
             other runs, and ends no series either. No session can go back.
 
     Attributes:
-        has_stood_in: Whether a saved reply has answered another request than its own (W93).
+        has_stood_in: Whether a saved reply has answered another request than its own.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The things that an agent does outside its journal, which decide how its rollout resumes (H26)."""
+"""The things that an agent does outside its journal, which decide how its rollout resumes."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ CONNECTION: Final = "connection"
 PROCESS: Final = "process"
 NEW_PATH: Final = "new_path"  # It names a file, a folder or a row after an id or the time.
 WRITE: Final = "write"  # It creates, changes or removes any other, outside its temporary ones.
-# A step uses a connection. That matters only if a crash interrupts such a step (H47).
+# A step uses a connection. That matters only if a crash interrupts such a step.
 STEP_CONNECTION: Final = "step_connection"
-STEP_CHANGE: Final = "step_change"  # A step may have changed what it was given (H55).
-MEETING: Final = "meeting"  # It meets other rollouts in memory (H42).
+STEP_CHANGE: Final = "step_change"  # A step may have changed what it was given.
+MEETING: Final = "meeting"  # It meets other rollouts in memory.
 _ONLY_DOUBTS = STEP_CONNECTION, STEP_CHANGE, MEETING
 # A step or tool works on its temporary files, which are lost, or a step's outcome is not saved.
 STEP_FILES: Final = "step_files"
@@ -41,7 +41,7 @@ class Unrecorded(NamedTuple):
     what: str
 
 
-# No saved step or session of such a rollout counts any longer, so it may begin new ones (W88).
+# No saved step or session of such a rollout counts any longer, so it may begin new ones.
 NEW_SESSIONS = Unrecorded(EVENT, "has used its tools or steps during an outage")
 DIVERGED = Unrecorded(EVENT, "did not repeat its saved calls")
 

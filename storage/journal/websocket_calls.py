@@ -1,4 +1,4 @@
-"""The HTTP calls that carry a rollout's WebSocket, so that it is recorded like any tool (W70).
+"""The HTTP calls that carry a rollout's WebSocket, so that it is recorded like any tool.
 
 Opening the connection, sending a message and closing it are each one POST of a `SocketOperation` to
 the WebSocket's path plus SUFFIX. The response is a `SocketExchange`.

@@ -312,7 +312,7 @@ class RecordLog:
         """Reuse the restored snapshot's files, so that the next save writes only changes.
 
         Nothing happens if the collection already has records. If the restored files cannot be used,
-        all records are written again (F8.7).
+        all records are written again.
         """
         records, saved = self._collections[name], restored.saved
         locations = [location for _, location in restored.records.values()]
@@ -404,7 +404,7 @@ class RecordLog:
 
     def _head_with_room(self) -> _Segment:
         if self._head is None or self._head.size_bytes >= SEGMENT_BYTES:
-            # On NFS the file has a temporary name, which must not end up in a snapshot (F8.6).
+            # On NFS the file has a temporary name, which must not end up in a snapshot.
             with durable.closing(durable.open_below(self._root, ())) as root_fd:
                 self._head = _Segment(self._next_name(), durable.unnamed_file(root_fd, self._root))
             # Saves that keep failing after their precopy would otherwise fill the disk.

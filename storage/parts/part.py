@@ -201,7 +201,7 @@ class PartFolder:
             return copy.duplicate_fd()
 
     def _link(self, name: str, fd: int) -> bool:
-        """Link a file, or return False. A reused folder may have the link already (F8.9)."""
+        """Link a file, or return False. A reused folder may have the link already."""
         if names.is_append_only(f"{self._part}/{name}"):
             if durable.is_linked_as(fd, name, self._fd):
                 return True

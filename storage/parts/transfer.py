@@ -1,4 +1,4 @@
-"""Copies snapshot files between two roots on different hosts, by digest (C3).
+"""Copies snapshot files between two roots on different hosts, by digest.
 
 Each side has a `FileCache`. The receiver names the byte ranges that it lacks, the sender reads
 them, and the receiver links the complete files into its own copy of the snapshot's folder.

@@ -1,4 +1,4 @@
-"""The clients of the `websockets` package in an agent loop (W70, W71)."""
+"""The clients of the `websockets` package in an agent loop."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Forks share their parent's history up to the fork point, and nothing later (specs/branch.md)."""
+"""Forks share their parent's history up to the fork point, and nothing later."""
 
 from __future__ import annotations
 

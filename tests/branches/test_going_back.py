@@ -1,4 +1,4 @@
-"""After the agent changes, `if_diverged` makes restored rollouts start over or go back (B1, B2)."""
+"""After the agent changes, `if_diverged` makes restored rollouts start over or go back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a journal records tasks and requests, and how a given action becomes a response (B1)."""
+"""How a journal records tasks and requests, and how a given action becomes a response."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A save in which a node cannot upload its large file to the bucket (C7)."""
+"""A save in which a node cannot upload its large file to the bucket."""
 
 import errno
 import hashlib

@@ -1,4 +1,4 @@
-"""NFS and FUSE keep a deleted file under a hidden name for as long as it is open (F8.6)."""
+"""NFS and FUSE keep a deleted file under a hidden name for as long as it is open."""
 
 from __future__ import annotations
 

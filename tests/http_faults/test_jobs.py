@@ -74,7 +74,7 @@ async def use_tool_at_most_once(task: dict[str, Any], http: httpx.AsyncClient) -
 def test_a_restarted_server_leaves_no_rollout_out_of_the_snapshot(
     tmp_path: Path, server: str
 ) -> None:
-    """The rollouts' sessions are gone, and the rollouts might never use them again (L13)."""
+    """The rollouts' sessions are gone, and the rollouts might never use them again."""
 
     async def main() -> None:
         tasks = {"say": "0", "tool": True}, {"say": "1"}

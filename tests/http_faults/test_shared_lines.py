@@ -1,4 +1,4 @@
-"""After a restore, servers reuse the record files of the restored snapshot in new saves (F8.7)."""
+"""After a restore, servers reuse the record files of the restored snapshot in new saves."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rollouts continue in their sessions on a running server, and no call applies twice (H54)."""
+"""Rollouts continue in their sessions on a running server, and no call applies twice."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""Rollouts that hang or kill a real worker or tool of a job (L19 to L24)."""
+"""Rollouts that hang or kill a real worker or tool of a job."""
 
 import asyncio
 import os

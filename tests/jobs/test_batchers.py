@@ -1,4 +1,4 @@
-"""A conversation that passes between rollouts marks them, whatever has carried it (W77)."""
+"""A conversation that passes between rollouts marks them, whatever has carried it."""
 
 import asyncio
 import hashlib

@@ -1,4 +1,4 @@
-"""An agent's result stands, unless its sample cannot have caused the failure (W82, W88, W93)."""
+"""An agent's result stands, unless its sample cannot have caused the failure."""
 
 import asyncio
 import itertools

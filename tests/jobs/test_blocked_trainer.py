@@ -1,4 +1,4 @@
-"""A trainer that blocks during a periodic save holds the rollouts only briefly (S22)."""
+"""A trainer that blocks during a periodic save holds the rollouts only briefly."""
 
 import asyncio
 import time

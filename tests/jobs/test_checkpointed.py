@@ -1,4 +1,4 @@
-"""Checkpointed environments come back as they were after a kill or a stop (H50 to H52)."""
+"""Checkpointed environments come back as they were after a kill or a stop."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Code that runs measures real time in a pause, and code that the pause holds does not (H39)."""
+"""Code that runs measures real time in a pause, and code that the pause holds does not."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""A copy of a job's folder leaves the original's sessions alone, and opens its own (H47, H52)."""
+"""A copy of a job's folder leaves the original's sessions alone, and opens its own."""
 
 import json
 import shutil

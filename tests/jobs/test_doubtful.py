@@ -1,4 +1,4 @@
-"""A job marks the turns that it cannot attribute, and not those of ordinary agents (W77)."""
+"""A job marks the turns that it cannot attribute, and not those of ordinary agents."""
 
 import pytest
 

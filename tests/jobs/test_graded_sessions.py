@@ -1,4 +1,4 @@
-"""A rollout that may have met an ended or a used session is marked (H32, H47, H51)."""
+"""A rollout that may have met an ended or a used session is marked."""
 
 import asyncio
 from functools import partial

@@ -1,4 +1,4 @@
-"""A job stores each image once, and every reader gets it back (T4)."""
+"""A job stores each image once, and every reader gets it back."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A fix is noticed in whatever file the workers had loaded, however they found it (R17)."""
+"""A fix is noticed in whatever file the workers had loaded, however they found it."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""A restart with a corrected grader gives the corrected rewards, or marks the old ones (R17)."""
+"""A restart with a corrected grader gives the corrected rewards, or marks the old ones."""
 
 import json
 import re

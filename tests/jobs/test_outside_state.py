@@ -1,4 +1,4 @@
-"""No call applies twice to state that outlives a crash, and the saved replies stay (H46 to H49)."""
+"""No call applies twice to state that outlives a crash, and the saved replies stay."""
 
 import asyncio
 import json

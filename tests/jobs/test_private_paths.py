@@ -1,4 +1,4 @@
-"""A sandbox sees no answers, results or keys of the project that runs it (P48)."""
+"""A sandbox sees no answers, results or keys of the project that runs it."""
 
 import json
 import sys

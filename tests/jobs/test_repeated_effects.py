@@ -1,4 +1,4 @@
-"""A job says beforehand what a crash would do (W80), and marks what it has repeated (H32)."""
+"""A job says beforehand what a crash would do (W80), and marks what it has repeated."""
 
 import asyncio
 import json

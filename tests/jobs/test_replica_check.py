@@ -1,4 +1,4 @@
-"""The servers of a `model` list must be replicas of one model (W92)."""
+"""The servers of a `model` list must be replicas of one model."""
 
 import contextlib
 

@@ -1,4 +1,4 @@
-"""A job's sampling parameters replace the agent's, and are kept in the row (W90)."""
+"""A job's sampling parameters replace the agent's, and are kept in the row."""
 
 import json
 from functools import partial

@@ -1,4 +1,4 @@
-"""Rollouts that wait for each other finish after a crash, or get no score (H40 to H43)."""
+"""Rollouts that wait for each other finish after a crash, or get no score."""
 
 import asyncio
 import json

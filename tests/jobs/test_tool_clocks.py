@@ -1,4 +1,4 @@
-"""A call to a tool meets the same time limits as without quiesce, however it responds (H6, H21)."""
+"""A call to a tool meets the same time limits as without quiesce, however it responds."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Only the models that a job names are trained on (W78)."""
+"""Only the models that a job names are trained on."""
 
 import json
 from functools import partial

@@ -1,4 +1,4 @@
-"""The user's code finds the same settings in a worker as in plain Python (W74, W75)."""
+"""The user's code finds the same settings in a worker as in plain Python."""
 
 import json
 import textwrap

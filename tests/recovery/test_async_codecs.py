@@ -1,4 +1,4 @@
-"""An async codec saves and restores sessions as a blocking one does (H44)."""
+"""An async codec saves and restores sessions as a blocking one does."""
 
 import asyncio
 

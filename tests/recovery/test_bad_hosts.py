@@ -1,4 +1,4 @@
-"""One bad host or link does not stall the others, with the default timeouts (L15, U14, S16)."""
+"""One bad host or link does not stall the others, with the default timeouts (S16)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Saves and pauses continue without a blocked server, whose part is carried forward (L17, L18)."""
+"""Saves and pauses continue without a blocked server, whose part is carried forward (L17)."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def test_late_messages_leave_no_server_held(root, server, operation):
     saved, *_ = await save_periodically(job, 7)
     assert (list(carried(saved)), saved.pause_s < 1) == ([server], True)
     process_of(job, server).go_on()
-    await asyncio.sleep(4)  # It may wait for a save that never comes (L18).
+    await asyncio.sleep(4)  # It may wait for a save that never comes.
     assert job.held() == []
     assert carried(await job.save()) == {}
     await job.finish()

@@ -1,4 +1,4 @@
-"""Rollouts wait for a WebSocket environment that has no room for them (W85, W86)."""
+"""Rollouts wait for a WebSocket environment that has no room for them."""
 
 from __future__ import annotations
 

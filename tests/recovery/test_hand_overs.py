@@ -1,4 +1,4 @@
-"""Hand-overs that run concurrently with other operations (L11)."""
+"""Hand-overs that run concurrently with other operations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Servers retain no state of a finished rollout, even if messages are lost (L16)."""
+"""Servers retain no state of a finished rollout, even if messages are lost."""
 
 from __future__ import annotations
 

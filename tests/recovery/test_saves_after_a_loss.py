@@ -1,4 +1,4 @@
-"""A snapshot that follows a loss is as good as the one that it replaces (L3, L8, L13)."""
+"""A snapshot that follows a loss is as good as the one that it replaces (L3, L8)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An episode of verifiers that release 0.2.0 saved keeps all its replies (W73).
+"""An episode of verifiers that release 0.2.0 saved keeps all its replies.
 
 `episode.json` is the journal that the release recorded for `converse`, just before its end.
 """

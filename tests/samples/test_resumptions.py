@@ -1,4 +1,4 @@
-"""Each training row records how its rollout was resumed or forked, and at which turns (T3)."""
+"""Each training row records how its rollout was resumed or forked, and at which turns."""
 
 import asyncio
 

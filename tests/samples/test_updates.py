@@ -1,4 +1,4 @@
-"""Model servers around a weight update: aborts, caches, routers and evaluations (U6, U11, U12)."""
+"""Model servers around a weight update: aborts, caches, routers and evaluations (U6, U12)."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""A token's label is the version that generated it, or -1 (U8 to U10, U13)."""
+"""A token's label is the version that generated it, or -1."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""An incremental scan, which relies on its cache and on inotify, matches a full scan (P28)."""
+"""An incremental scan, which relies on its cache and on inotify, matches a full scan."""
 
 import contextlib
 import mmap

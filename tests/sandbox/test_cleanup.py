@@ -1,4 +1,4 @@
-"""A sandbox leaves nothing behind, however it ends (P12)."""
+"""A sandbox leaves nothing behind, however it ends."""
 
 import asyncio
 import gc

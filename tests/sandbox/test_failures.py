@@ -1,4 +1,4 @@
-"""Whose fault it is that a sandbox does not start (P33, P34)."""
+"""Whose fault it is that a sandbox does not start."""
 
 import shlex
 

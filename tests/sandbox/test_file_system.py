@@ -1,4 +1,4 @@
-"""An OverlaySandbox acts as an ordinary file system, or refuses to start with a reason (P25)."""
+"""An OverlaySandbox acts as an ordinary file system, or refuses to start with a reason."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Arbitrary files are restored exactly, or the save fails with an error that names them (P8)."""
+"""Arbitrary files are restored exactly, or the save fails with an error that names them."""
 
 import ast
 import os

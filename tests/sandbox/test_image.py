@@ -1,4 +1,4 @@
-"""Saved changes are applied only to the image that they were made on (P24)."""
+"""Saved changes are applied only to the image that they were made on."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""Either every file in a sandbox is saved, wherever it is, or there is no save point (P23)."""
+"""Either every file in a sandbox is saved, wherever it is, or there is no save point."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""There is no save point while a restore would lose or reset a process (P21)."""
+"""There is no save point while a restore would lose or reset a process."""
 
 import shutil
 import socket

@@ -1,4 +1,4 @@
-"""`put` reverts the files that a replay has changed, or reports a mismatch (P9)."""
+"""`put` reverts the files that a replay has changed, or reports a mismatch."""
 
 import asyncio
 import tempfile

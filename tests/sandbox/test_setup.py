@@ -1,4 +1,4 @@
-"""A restore runs the setup again, and ends with the saved files (P22)."""
+"""A restore runs the setup again, and ends with the saved files."""
 
 import pytest
 from attrs import evolve

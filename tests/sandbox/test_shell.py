@@ -1,4 +1,4 @@
-"""To a program, the stand-in shell and replayed commands look like the real ones (P5)."""
+"""To a program, the stand-in shell and replayed commands look like the real ones."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""During a replay in a real sandbox, the program's built-in tools see each turn's files (P20)."""
+"""During a replay in a real sandbox, the program's built-in tools see each turn's files."""
 
 import sys
 from pathlib import Path

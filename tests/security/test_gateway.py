@@ -1,4 +1,4 @@
-"""What a program can do through its gateway (P10)."""
+"""What a program can do through its gateway."""
 
 import asyncio
 import json

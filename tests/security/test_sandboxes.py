@@ -1,4 +1,4 @@
-"""What a program can reach from its sandbox. The tests create all targets themselves (P11)."""
+"""What a program can reach from its sandbox. The tests create all targets themselves."""
 
 import asyncio
 import contextlib

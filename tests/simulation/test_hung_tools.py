@@ -1,4 +1,4 @@
-"""After a rollout has given up on a hung tool call, saves and weight updates continue (H33)."""
+"""After a rollout has given up on a hung tool call, saves and weight updates continue."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job tries a failed restore again, but not forever (R14)."""
+"""A job tries a failed restore again, but not forever."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Complete jobs in token mode, in simulated processes on virtual time (G1 to G8, G13).
+"""Complete jobs in token mode, in simulated processes on virtual time.
 
 All rollouts send the same request at every turn, so only their identity distinguishes them.
 """
@@ -321,7 +321,7 @@ async def test_aborting_updates_do_not_count_against_a_calls_retries(root, monke
     assert await job.audit() == 0
 
 
-# -- the mark of a reply that was sampled again (T5) -----------------------------------------------
+# -- the mark of a reply that was sampled again ---------------------------------------------------
 
 
 @pytest.mark.parametrize("event", ["save", "crash", "update", "model server", "policy server"])
@@ -367,7 +367,7 @@ async def test_a_call_that_never_reached_the_model_is_not_marked(root, mode):
     assert not any(row["regenerated_at"] for row in job.rows)
 
 
-# -- model servers that come back (G13) ------------------------------------------------------------
+# -- model servers that come back -----------------------------------------------------------------
 
 MODES = pytest.mark.parametrize("mode", ["auto", "off"])
 

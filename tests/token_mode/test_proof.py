@@ -1,4 +1,4 @@
-"""Token mode turns on only after its replies have equalled direct ones (G14)."""
+"""Token mode turns on only after its replies have equalled direct ones."""
 
 import asyncio
 import logging

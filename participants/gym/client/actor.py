@@ -236,7 +236,7 @@ class GymCoordinator:
         self._health.before_hold()
         await self._attendance.run(message.fence, partial(self._await_suspects, message))
         if not all(map(self._liveness.is_healthy, self._liveness.members(message.fence))):
-            # Do not hold the others while one server is known to be unhealthy (L15).
+            # Do not hold the others while one server is known to be unhealthy.
             await self.check_members(message.fence, min(RECHECK_S, message.timeout_s / 4))
         self._attendance.hurry()
         hold = partial(self._hold, "prepare", message, **for_policies)
@@ -257,7 +257,7 @@ class GymCoordinator:
                 f"{merge.join_names(restarted)} has just restarted, and its rollouts are not "
                 "recovered yet. Try the save again."
             )
-            raise Unavailable(why)  # The snapshot would lack those rollouts (L13).
+            raise Unavailable(why)  # The snapshot would lack those rollouts.
         return reports
 
     async def _await_suspects(self, message: wire.Prepare) -> None:
@@ -681,7 +681,7 @@ class GymCoordinator:
         server: GymServer,
         message: wire.Release,
     ) -> None:
-        """Resume a server with `release_one`, or raise `Unavailable` if it goes silent (L15).
+        """Resume a server with `release_one`, or raise `Unavailable` if it goes silent.
 
         The request stays open in the background after that error. A server that comes back then
         resumes at once, instead of waiting for its pause to expire.
@@ -773,7 +773,7 @@ class GymCoordinator:
             raise refusal
 
     async def inventory(self, timeout_s: float, incarnation: int) -> dict[str, tuple[str, ...]]:
-        """Return the rollouts that each server has state for, skipping servers that fail (L16).
+        """Return the rollouts that each server has state for, skipping servers that fail.
 
         `incarnation` counts the trainer's starts and restores. Rollouts that belong to a later one
         are not listed.
@@ -1003,7 +1003,7 @@ class GymCoordinator:
         """Let these servers exit if they have got SIGTERM. Unknown names are ignored."""
         await self._shutdowns.release(names)
 
-    # -- forks (specs/branch.md) -----------------------------------------------------------------
+    # -- forks ------------------------------------------------------------------------------------
 
     async def lookup(self, rollout_id: str, timeout_s: float) -> branching.Copy:
         """Return a copy of a rollout's journal, or of its result if it has finished.
@@ -1097,11 +1097,11 @@ class GymCoordinator:
             raise refusal
 
     async def after_update(self, message: wire.Control) -> list[str]:
-        """Reset the models' prefix caches after a weight update; return error texts (U11)."""
+        """Reset the models' prefix caches after a weight update; return error texts."""
         return await self._failover.reset_caches(message)
 
     async def stop_clocks(self, message: wire.Control) -> None:
-        """Stop the clocks of agent loops that wait for a paused model, to avoid timeouts (U7)."""
+        """Stop the clocks of agent loops that wait for a paused model, to avoid timeouts."""
         for refusal in await self._post_optional("agent", weights.STOP_CLOCKS, message):
             raise refusal
 
@@ -1111,7 +1111,7 @@ class GymCoordinator:
         return await self._post_to_all(policies, weights.FREEZE, message)
 
     async def abort_generations(self, message: wire.Control) -> dict[str, wire.Report]:
-        """End the generations in flight. Their calls are sent again after the pause (G7)."""
+        """End the generations in flight. Their calls are sent again after the pause."""
         policies = self._liveness.of("policy", message.fence)
         return await self._post_to_all(policies, weights.ABORT_GENERATIONS, message)
 

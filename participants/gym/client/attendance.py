@@ -1,4 +1,4 @@
-"""Lets a save or a pause continue without the servers whose event loops are blocked (L17, L18).
+"""Lets a save or a pause continue without the servers whose event loops are blocked (L17).
 
 Such a server is *absent*, and the new snapshot *carries* its part forward from the previous one.
 """

@@ -45,7 +45,7 @@ SILENT_S = 2.0  # longer than a healthy server takes to respond to one poll
 # deadline.
 RETRY_PAUSES_S = (0.05, 0.2, 0.8)
 NEVER_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
-REPLY_SLACK_S = 7.0  # extra time for a drain's response; a health check fails sooner (L15)
+REPLY_SLACK_S = 7.0  # extra time for a drain's response; a health check fails sooner
 
 # -- timings of control requests, for the trace ----------------------------------------------------
 

@@ -38,7 +38,7 @@ MAX_UNREAD_CHUNKS = 4  # beyond this, reading pauses until the consumer catches 
 # A run is one request that may take hours, and a machine that loses power does not close its
 # connections. Without TCP keepalive the caller would wait forever, even after that machine is back
 # at the same address. The first probe that the rebooted machine receives ends the call, so probes
-# are frequent (L15).
+# are frequent.
 KEEP_ALIVE = (
     (SOL_SOCKET, SO_KEEPALIVE, 1),
     *portable.tcp_options(

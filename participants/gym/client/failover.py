@@ -135,7 +135,7 @@ class Failover:
         return any(self._parts(servers[name], [name]) for name in self._liveness.without_state)
 
     async def leave(self, names: Sequence[str]) -> None:
-        """Move the rollouts of these servers to other replicas, and clear their state (L11)."""
+        """Move the rollouts of these servers to other replicas, and clear their state."""
         async with self._recall_lock:
             self._liveness.leave(names)
             await self._send_recalls()
@@ -238,7 +238,7 @@ class Failover:
         """Have the policy servers reset their models' prefix caches, and describe each failure.
 
         A policy server that is currently lost gets the request when it comes back, before it takes
-        rollouts again (U11).
+        rollouts again.
         """
         calls, route = {}, weights.AFTER_UPDATE
         for policy in self._client.of("policy"):
@@ -298,7 +298,7 @@ class Failover:
         files = self._parts(server, [*lost, *own]) if reads else ()
         if sent is not None and sent.lost == lost and files in ((), sent.files):
             return
-        if server.kind == "policy" and not files:  # It needs only the tokens in flight (G2).
+        if server.kind == "policy" and not files:  # It needs only the tokens in flight.
             return
         among = {*liveness.services[placement.service_of(name)]} - liveness.lost
         message = evolve(self._newest, files=files, lost=lost, among=tuple(sorted(among)))

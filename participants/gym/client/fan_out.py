@@ -1,4 +1,4 @@
-"""Delivers control messages to many servers through a tree of relays, one on each node (C5).
+"""Delivers control messages to many servers through a tree of relays, one on each node.
 
 Nobody calls more than `BRANCHES` relays, however many there are. Delivery is best effort: a server
 whose response has not come back in time is missing from the result.

@@ -1,6 +1,6 @@
 """Tracks which Gym servers respond, have restarted or are declared lost (L2).
 
-Health checks also find the server or the link that keeps a save from making progress (L15).
+Health checks also find the server or the link that keeps a save from making progress.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ class Liveness:
         return declared_lost
 
     async def _excuse_busy(self) -> None:
-        """Count the silence of each server that is alive but blocked only from now (L20)."""
+        """Count the silence of each server that is alive but blocked only from now."""
         if (is_busy := self.is_busy) is None:
             return
 

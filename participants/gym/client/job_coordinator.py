@@ -59,7 +59,7 @@ class JobCoordinator(GymCoordinator):
         )
         self._liveness.is_busy = settings.is_busy
         policies = [policy.name for policy in self._client.of("policy")]
-        # Tell each policy server only of its own rollouts, as all agents are quiesce's (C6).
+        # Tell each policy server only of its own rollouts, as all agents are quiesce's.
         self._index = PolicyIndex(policies, by_home=True)
         self._policies = cycle(policies)
         self._quick_policy = ""

@@ -22,7 +22,7 @@ class PolicyIndex:
 
     Args:
         by_home: Whether all agents are known to choose replicas by `placement.home`. A server is
-            then told only of the rollouts that can have called it, and otherwise of all (C6).
+            then told only of the rollouts that can have called it, and otherwise of all.
     """
 
     def __init__(self, policies: Iterable[str], *, by_home: bool) -> None:

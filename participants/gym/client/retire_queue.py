@@ -19,7 +19,7 @@ MAX_WAITING = 1000  # queued messages per server; beyond that the oldest are dro
 class RetireQueue:
     """Tells servers in the background to forget ended rollouts, one message at a time each.
 
-    Delivery is best effort. The controller's next reconciliation repeats what was missed (L16).
+    Delivery is best effort. The controller's next reconciliation repeats what was missed.
     """
 
     def __init__(self, client: GymClient, liveness: Liveness) -> None:

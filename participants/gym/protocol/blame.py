@@ -1,4 +1,4 @@
-"""Says whose fault a failed reply is (W81).
+"""Says whose fault a failed reply is.
 
 Providers disagree about status codes. An empty account is a 400, a 402 or a 429, and a prompt that
 is too long is a 400, a 429 or a 500. So an error's typed code counts first, then `Retry-After`,

@@ -1,4 +1,4 @@
-"""The messages for continuing a history from an earlier point (specs/branch.md)."""
+"""The messages for continuing a history from an earlier point."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ OFFER = f"{PREFIX}/offer"  # an optional route of resource servers
 # Headers of resource calls.
 # Sent with `recovery.REWIND`. It allows a rewind without a recall, because no server was lost.
 BRANCH = "x-quiesce-branch"
-ANEW = "anew"  # as its value: the agent has new ids, as if its rollout had started over (W88)
+ANEW = "anew"  # as its value: the agent has new ids, as if its rollout had started over
 FORK = "x-quiesce-fork"  # the caller is a fork, and may send its parent's ids and cookies
 
 NOT_FORKABLE, UNKNOWN_ROLLOUT = "not_forkable", "unknown_rollout"

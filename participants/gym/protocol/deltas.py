@@ -32,7 +32,7 @@ class TrackedDict(Generic[V]):
     """A dict that records changes. Read `entries` directly, but change it only through methods.
 
     It lets a pause skip unchanged rollouts. With thousands of parked rollouts, comparing each with
-    its saved state takes longer than saving the few that changed (specs/adr/0022).
+    its saved state takes longer than saving the few that changed.
     """
 
     def __init__(self) -> None:

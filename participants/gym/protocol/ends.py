@@ -44,8 +44,8 @@ OUTAGES: Mapping[Cause, str] = {
     MODEL_SERVER: "the model server failed",
 }
 HEADER = "x-quiesce-outage"  # in a tool's reply; its value is a `Cause`
-CULPRIT = "x-quiesce-culprit"  # in place of a tool's reply; its value is TIMEOUT or CRASH (L23)
-SUSPECT = "x-quiesce-suspect"  # in a refusal: only this rollout executed when the tool died (L23)
+CULPRIT = "x-quiesce-culprit"  # in place of a tool's reply; its value is TIMEOUT or CRASH
+SUSPECT = "x-quiesce-suspect"  # in a refusal: only this rollout executed when the tool died
 
 # The delay after each attempt of a call. They add up to about a minute, which is how long a server
 # takes to restart.

@@ -49,7 +49,7 @@ class UnrecordedCounts:
 
 
 def key_of_replayed_tool(service: str, *, outlives_job: bool) -> str:
-    """Return the key in `Report.counts` for the sessions of a tool that may be replaced (H48)."""
+    """Return the key in `Report.counts` for the sessions of a tool that may be replaced."""
     if outlives_job:
         return f"{RUN_AGAIN}/tool/calls the tool {service}, which gets a new session"
     return (

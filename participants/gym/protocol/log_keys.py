@@ -23,5 +23,5 @@ def session_key(rollout_id: str, lineage: int, service: str) -> str:
 
 
 def unlogged_change_key(rollout_id: str, lineage: int) -> str:
-    """Return the key of the line which says that a session may lack a change (F14.9)."""
+    """Return the key of the line which says that a session may lack a change."""
     return session_key(rollout_id, lineage, "")

@@ -348,7 +348,7 @@ def _runs(reports: Reports) -> dict[str, tuple[str, int] | None]:
 
 
 def _recoverable(reports: Reports, out: Mapping[str, str]) -> list[str]:
-    """Return the incompletely saved rollouts that need not start over (L13).
+    """Return the incompletely saved rollouts that need not start over.
 
     Their agent's record of calls was saved, so their missing state on other servers can be rebuilt.
     `out` maps each incompletely saved rollout to its reason code.

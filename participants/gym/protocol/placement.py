@@ -2,8 +2,8 @@
 
 A Gym server named `tools/2` is replica `2` of the service `tools`. One named `tools` is that
 service's only server. All replicas run the same loop, environment or model. Agent servers, resource
-servers and the trainer all place rollouts with `home`, so they agree without communicating
-(specs/adr/0021).
+servers and the trainer all place rollouts with `home`, so they agree without communicating.
+A table would have to be saved, distributed and updated.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ LINKS = f"{PREFIX}/links"  # optional: without it, a broken link looks like a sl
 INVENTORY = f"{PREFIX}/inventory"  # optional: without it, a missed `retire` is never repeated
 DATA_PLANE = "the data plane"  # in `Links`; no server can have this name
 
-# A refusal: the session's calls cannot be repeated, so it has been replaced by an empty one (H48).
+# A refusal: the session's calls cannot be repeated, so it has been replaced by an empty one.
 SESSION_REPLACED = "session_replaced"
 
 # Headers.
@@ -35,7 +35,7 @@ MAY_DEFER = "x-quiesce-may-defer"
 # the session, oldest first and including its own (W97).
 OPEN_CALLS = "x-quiesce-open-calls"
 # On a stateless call: its name, and those of the run's other calls to that tool whose outcomes the
-# log may lack (F14.11).
+# log may lack.
 UNANSWERED = "x-quiesce-unanswered"
 GROUP = "x-quiesce-group"  # with that: the name of the run's group
 REPEATS = "x-quiesce-repeats"  # on a stateless call: the name of a lost run's call that it repeats
@@ -46,10 +46,10 @@ GROUP_ANSWER = "x-quiesce-group-answer"
 SHARED = "shared"
 OVERTAKEN = "overtaken"
 ANSWERS_LOGGED = "/x-quiesce/answers-logged"
-# On a session's first call: a lost run may have made it, with the same ids (H48).
+# On a session's first call: a lost run may have made it, with the same ids.
 REPLAYED = "x-quiesce-replayed"
-RESCORED = "x-quiesce-rescored"  # on a resource call: its session is rebuilt for a new score (B8)
-SESSION = "x-quiesce-session"  # on an attached tool's reply: the rollout header that it got (H54)
+RESCORED = "x-quiesce-rescored"  # on a resource call: its session is rebuilt for a new score
+SESSION = "x-quiesce-session"  # on an attached tool's reply: the rollout header that it got
 NO_REVISION = "999999999"  # No session is ever at it.
 # A server that does not know the first header refuses the request, because of the others (W23).
 REBUILD_HEADERS = {REBUILD: "yes", REQUEST: "rebuild", EXPECT_REVISION: NO_REVISION}
@@ -124,7 +124,7 @@ class Outlook:
 
 @frozen(kw_only=True)
 class CheckLinks:
-    """Probe the servers that this one has calls in flight to, or has failed to reach (L15)."""
+    """Probe the servers that this one has calls in flight to, or has failed to reach."""
 
     timeout_s: float
 
@@ -138,7 +138,7 @@ class Links:
 
 @frozen(kw_only=True)
 class TakeInventory:
-    """List the rollouts up to this incarnation that the server has state for (L16)."""
+    """List the rollouts up to this incarnation that the server has state for."""
 
     incarnation: int
 

@@ -8,9 +8,9 @@ from attrs import frozen
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import wire
 
-STOP_CLOCKS = f"{wire.PREFIX}/stop_clocks"  # an optional route of agent servers (U7)
+STOP_CLOCKS = f"{wire.PREFIX}/stop_clocks"  # an optional route of agent servers
 FREEZE = f"{wire.PREFIX}/freeze"  # a route of policy servers (U6)
-ABORT_GENERATIONS = f"{wire.PREFIX}/abort_generations"  # a route of policy servers (G7)
+ABORT_GENERATIONS = f"{wire.PREFIX}/abort_generations"  # a route of policy servers
 POLICY_VERSION = f"{wire.PREFIX}/policy_version"  # a route of policy servers (U8)
 # Optional routes of policy servers, just before the trainer's block and after the weights change.
 BEFORE_UPDATE, AFTER_UPDATE = f"{wire.PREFIX}/before_update", f"{wire.PREFIX}/after_update"

@@ -71,7 +71,7 @@ TOKEN_COUNTS = (
     "calls_regenerated", "tokens_regenerated",
 )  # fmt: skip
 
-# In an agent server's response to status: how many calls wait to be sent again, and why (W82).
+# In an agent server's response to status: how many calls wait to be sent again, and why.
 RATE_LIMITED_CALLS = "rate_limited_calls"
 RETRIED_CALLS = "retried_calls"
 # In a policy server's response to status: 1 once it has found that it does not use token mode.
@@ -108,17 +108,17 @@ REPLY_INCOMPLETE = "reply_incomplete"  # 502: it lacks token data that its serve
 # These are reasons for a rollout to start over, rather than errors of a control request.
 NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"
 SERVER_LOST, SERVER_AWAY = "server_lost", "server_away"  # the run may be recovered
-NOT_RECORDED = "not_recorded"  # a rollout that is scored again needs a new reply (B8)
-WORKER_RESTARTED = "worker_restarted"  # likewise, and the recovery counts towards no limit (L22)
+NOT_RECORDED = "not_recorded"  # a rollout that is scored again needs a new reply
+WORKER_RESTARTED = "worker_restarted"  # likewise, and the recovery counts towards no limit
 NEEDS_REPAIR = "needs_repair"  # the run is suspended until a person has repaired the set-up
-WITHHELD = "withheld"  # the run is suspended, and its next run repeats a failed call (W88)
+WITHHELD = "withheld"  # the run is suspended, and its next run repeats a failed call
 # The run continues. Its request is to be sent again, with its group's finished members or with
-# those of other groups (H41).
+# those of other groups.
 NEEDS_PARTNERS = "needs_partners"
 NEEDS_PEERS = "needs_peers"
-STUCK = "stuck"  # its whole group has to start over (H42)
+STUCK = "stuck"  # its whole group has to start over
 STILL_STUCK = "still_stuck"  # that has not helped, so the rollout is given up
-NEEDS_PAUSED = "needs_paused"  # an evaluation waits for a rollout that its pause holds (H43)
+NEEDS_PAUSED = "needs_paused"  # an evaluation waits for a rollout that its pause holds
 WAITED_IN_VAIN = frozenset({STUCK, STILL_STUCK, NEEDS_PAUSED})
 NO_CAPACITY = "no_capacity"  # an environment cannot begin another session yet
 GIVEN_UP = "given_up"  # raised by the coordinator when it has declared an agent server lost
@@ -505,7 +505,7 @@ class Report(WireReport):
         can_capture: After prepare, whether the server supports `capture` and `sync` (H23).
         has_ledger: After capture, whether its files will include a ledger.
         delays_shutdown: After resume, whether the server can wait for a save after SIGTERM (S21).
-        runs_aligning: The saved branches whose sessions do not match their journals yet (B3).
+        runs_aligning: The saved branches whose sessions do not match their journals yet.
         runs_in_tools: After the drain of a weight update, the runs that are still calling a tool.
         carried_ms: The age of a part that comes from an earlier snapshot. The coordinator sets it,
             and it is never sent (L17).
@@ -562,7 +562,7 @@ class Partner:
 
 @frozen
 class Sharing:
-    """With whom a run may have shared the memory of an earlier process (H41).
+    """With whom a run may have shared the memory of an earlier process.
 
     Attributes:
         finished: The members of its group that have finished on this server.
@@ -597,13 +597,13 @@ class RunRequest:
         go_back: Whether a replay that diverges continues from the last call that matches.
         during_pause: The pause during which this run may proceed while others are held (U12).
         after_repair: For `recovery`, whether a run that has failed is replayed, instead of
-            answering with its error again (O4).
-        sampling: Parameters for this run's model calls, which replace the policy server's (W90).
-        sharing: A job sets it once a member of the run's group has been interrupted (H41).
+            answering with its error again.
+        sampling: Parameters for this run's model calls, which replace the policy server's.
+        sharing: A job sets it once a member of the run's group has been interrupted.
         logged: For `recovery`, the journal that an earlier run wrote to a job's log, as lines of
             journals.jsonl (F14).
         after_restore: For `recovery`, a restore has brought the rollout back from that log.
-        group: In a job, a name that only the members of its group share (F14.11).
+        group: In a job, a name that only the members of its group share.
     """
 
     rollout_id: str
@@ -657,7 +657,7 @@ class RunReply:
         images: By id, the images that the rows omit. It is sent only if the run has ended its
             worker, so that `journal` is incomplete.
         refusal: The error of its first model call. It is sent only if the run has no turn, and
-            the model had answered no agent yet (O3).
+            the model had answered no agent yet.
         refused_in: The number of the run that got that error. It is not sent if 0.
         is_unsampled: Whether the model is known to have refused it without sampling anything.
         result_pickle: What `result` has changed. It is sent only if there is something.

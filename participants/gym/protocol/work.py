@@ -1,4 +1,4 @@
-"""How a server reports the time that it has worked on a call, without quiesce's delays (H6)."""
+"""How a server reports the time that it has worked on a call, without quiesce's delays."""
 
 from __future__ import annotations
 

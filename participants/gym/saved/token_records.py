@@ -1,4 +1,4 @@
-"""Writes a rollout's tokens as records of ledger.jsonl, and reads them back (G2).
+"""Writes a rollout's tokens as records of ledger.jsonl, and reads them back.
 
 Each record has a name under the key `tokens`. The record "index" describes the rollout's arrays.
 The others are blocks of those arrays, so that a save writes only the blocks that have changed.

@@ -1,4 +1,4 @@
-"""Plays tasks with and without crashes on the same replies, and compares their results (W98)."""
+"""Plays tasks with and without crashes on the same replies, and compares their results."""
 
 from __future__ import annotations
 

@@ -233,7 +233,7 @@ def _verdict_for_ending(history: History, run: _DryRun) -> Verdict:
     """Return the replay check's result for a loop that has made all saved calls."""
     verdict = Verdict(rollout_id=history.rollout_id, outcome=GOES_ON, turns=history.turns)
     if run.ending is None:
-        if not history.finished or history.error:  # a call that ended the loop is not saved (E1)
+        if not history.finished or history.error:  # a call that ended the loop is not saved
             return verdict
         now, calls = run.stopped_at[0], len(history.journal.entries)
         cause = f"an extra call at the end: {now.what}"

@@ -1,4 +1,4 @@
-"""Finds which of a server's state belongs to a session, and which belongs to none (W40).
+"""Finds which of a server's state belongs to a session, and which belongs to none.
 
 It also lists how the sessions of NeMo Gym's own resources servers are saved. A server's name
 selects only the method. Users edit these servers, so the state itself is found by inspection. An

@@ -1,4 +1,4 @@
-"""Notices when a job's `trained_models` do not fit the models that its agent calls (W78)."""
+"""Notices when a job's `trained_models` do not fit the models that its agent calls."""
 
 from __future__ import annotations
 

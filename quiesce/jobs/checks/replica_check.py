@@ -1,4 +1,4 @@
-"""Checks that the servers of a `model` list are replicas of one model (W92)."""
+"""Checks that the servers of a `model` list are replicas of one model."""
 
 from __future__ import annotations
 

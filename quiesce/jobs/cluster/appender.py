@@ -1,4 +1,4 @@
-"""Runs the `Appender` on the trainer's node, and tells it which relays are current (C11)."""
+"""Runs the `Appender` on the trainer's node, and tells it which relays are current."""
 
 from __future__ import annotations
 

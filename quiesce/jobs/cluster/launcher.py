@@ -1,7 +1,7 @@
 """Runs the servers of a job in relays on a Ray cluster, and replaces the relays that are lost.
 
 The servers are divided into shards, at first one for each node. A shard's servers keep their names
-wherever Ray places its relay, so to the rest of the job a move looks like a restart (C1).
+wherever Ray places its relay, so to the rest of the job a move looks like a restart.
 """
 
 from __future__ import annotations
@@ -233,7 +233,7 @@ class RayLauncher(Launcher):
             await cancel_all([vacating, leaving])
 
     async def _leave_nodes_without_cpus(self, engine: Engine) -> None:
-        """Move servers off nodes without CPUs once there are others, until cancelled (C10)."""
+        """Move servers off nodes without CPUs once there are others, until cancelled."""
         if not PLACEMENT_OPTIONS.isdisjoint(self._cluster.actor_options):
             return
         errors = ThrottledLog(log)

@@ -1,4 +1,4 @@
-"""How the processes of a job on a cluster find each other, and whom they admit (C1, C2).
+"""How the processes of a job on a cluster find each other, and whom they admit.
 
 The trainer publishes a table of addresses by server name. Each request carries the job's token, the
 id of its sender's relay, and the name of the server that it is meant for.

@@ -1,4 +1,4 @@
-"""The Gym participant of a job on a cluster, which only makes copies while rollouts wait (C9).
+"""The Gym participant of a job on a cluster, which only makes copies while rollouts wait.
 
 Checking 100,000 rollouts takes seconds. It is done after the release, so other participants' hooks
 do not see the resulting facts. The data plane must check its rows then too, as `LogPart` does.

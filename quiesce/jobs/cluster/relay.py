@@ -177,7 +177,7 @@ class Relay:
                 await asyncio.sleep(POLL_S)
 
     async def is_busy(self, server: str) -> bool:
-        """Return whether this server is alive, but blocked by an agent's code (L20)."""
+        """Return whether this server is alive, but blocked by an agent's code."""
         return worker_monitor.is_busy(self._network.folder, server)
 
     async def watch(self) -> dict[str, LoadedFile]:
@@ -201,7 +201,7 @@ class Relay:
     # -- control messages ----------------------------------------------------------------------
 
     async def deliver(self, wave: fan_out.Wave) -> fan_out.Responses:
-        """Send a wave's requests to this node's servers and to further relays (C5)."""
+        """Send a wave's requests to this node's servers and to further relays."""
         return await fan_out.deliver(wave, self._post, self._directory.forward)
 
     async def _post(self, server: str, wave: fan_out.Wave, body: bytes) -> tuple[int, bytes]:
@@ -216,7 +216,7 @@ class Relay:
         self._uploader = await to_daemon(address.open, self._root)
 
     async def upload(self, draft: str, tails: Mapping[str, Tail]) -> None:
-        """Upload new bytes of a save, which are given by the names of their objects (C7)."""
+        """Upload new bytes of a save, which are given by the names of their objects."""
         await to_daemon(self._uploader.upload, draft, tails)
 
     # -- from the servers to the trainer -------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The way of captured tokens on a cluster, which bypasses the trainer's process (C11).
+"""The way of captured tokens on a cluster, which bypasses the trainer's process.
 
     policy server -- Unix socket --> its node's relay -- Ray --> the appender --> the row log
 

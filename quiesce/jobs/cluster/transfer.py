@@ -1,4 +1,4 @@
-"""Moves snapshot files between the trainer's root and the relays, through Ray (C3)."""
+"""Moves snapshot files between the trainer's root and the relays, through Ray."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from quiesce.storage.bucket.store import BucketStore
 
 MAX_TRANSFERS = 32  # Each holds one batch of bytes in the trainer's memory.
-LARGE_BYTES = 1 << 20  # Files of this size go from their node straight to the bucket (C7).
+LARGE_BYTES = 1 << 20  # Files of this size go from their node straight to the bucket.
 PROBE_EVERY_S = 600.0
 
 

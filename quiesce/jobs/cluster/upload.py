@@ -1,4 +1,4 @@
-"""Chooses the files of the user's project that go to the nodes, and names the others (C10)."""
+"""Chooses the files of the user's project that go to the nodes, and names the others."""
 
 from __future__ import annotations
 

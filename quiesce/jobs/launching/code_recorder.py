@@ -1,4 +1,4 @@
-"""Notes each file of the user's code that a worker loads, reads or starts as a script (R17)."""
+"""Notes each file of the user's code that a worker loads, reads or starts as a script."""
 
 from __future__ import annotations
 

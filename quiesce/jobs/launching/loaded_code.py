@@ -1,4 +1,4 @@
-"""Tells the versions of the user's code apart by the files that workers have really loaded (R17).
+"""Tells the versions of the user's code apart by the files that workers have really loaded.
 
 Import statements do not show a grader that is loaded by name, by `exec` or by a library. So workers
 append each of the user's files to a list in the job's folder, and the next start compares them.

@@ -346,7 +346,7 @@ def server_specs(
 def _can_follow_log(
     agent: Agent, tools: Collection[Tool], agent_options: Mapping[str, Any]
 ) -> bool:
-    """Return whether each rollout can be logged at its own pace, apart from all others (F14.5)."""
+    """Return whether each rollout can be logged at its own pace, apart from all others."""
     return not (
         isinstance(agent, CommandAgent | TerminalAgent)
         or any(tool.isolation == "shared" for tool in tools)

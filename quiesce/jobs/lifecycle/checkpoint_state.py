@@ -1,4 +1,4 @@
-"""Saves a participant as it was at the trainer's checkpoint, instead of at each snapshot (R18)."""
+"""Saves a participant as it was at the trainer's checkpoint, instead of at each snapshot."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from quiesce.fsm.running.operation import Operation
 from quiesce.fsm.running.timing import MIN_INTERVAL_S
 
 RARE_SAVE_S = 30.0  # If the log has all work, a snapshot only shortens the next restore.
-SHORT_LEASE_S = 20.0  # A shorter one would cut the time that blocked servers get (L17, L18).
+SHORT_LEASE_S = 20.0  # A shorter one would cut the time that blocked servers get (L17).
 
 
 class JobEngine(Engine):
@@ -94,7 +94,7 @@ class JobEngine(Engine):
         return self._checkpoint_step is not None and self.requested_step > self._checkpoint_step
 
     async def _min_interval_s(self, last: SaveOutcome | None, /) -> float:
-        """Let saves be rare while they work, if they add nothing to the log (F14.6)."""
+        """Let saves be rare while they work, if they add nothing to the log."""
         is_idle = isinstance(last, Skipped) and last.reason is SkipReason.NOTHING_CHANGED
         has_worked = is_idle or isinstance(last, Saved)
         if has_worked and self.logs_all_work is not None and await self.logs_all_work():
@@ -102,7 +102,7 @@ class JobEngine(Engine):
         return 0.0
 
     async def _wait_for_next_save(self, interval_s: float, last: SaveOutcome | None, /) -> None:
-        """Save sooner if the log grows fast, because only a snapshot frees its space (F14.6)."""
+        """Save sooner if the log grows fast, because only a snapshot frees its space."""
         is_harmless = isinstance(last, Skipped) and last.reason not in TRAINER_SKIPS
         has_failed = not (last is None or is_harmless or isinstance(last, Saved))
         if has_failed or interval_s <= MIN_INTERVAL_S:
@@ -121,7 +121,7 @@ class JobEngine(Engine):
         return outcome
 
     def _operation(self, kind: str) -> Operation:
-        """Limit how long rollouts wait for a trainer that blocks in a periodic save (S22)."""
+        """Limit how long rollouts wait for a trainer that blocks in a periodic save."""
         operation = super()._operation(kind)
         is_raised = operation.lease_s > EngineConfig().lease_s
         if self._was_brief and self._is_periodic() and not is_raised:

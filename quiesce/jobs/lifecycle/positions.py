@@ -1,4 +1,4 @@
-"""Keeps the position of every checkpoint, so that a job can go back to any of them (R19).
+"""Keeps the position of every checkpoint, so that a job can go back to any of them.
 
 A snapshot holds the rollouts too, so only a few are retained. A position is small enough to stay.
 """

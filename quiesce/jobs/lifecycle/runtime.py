@@ -198,7 +198,7 @@ class Runtime:
         return engine
 
     async def restore(self, engine: Engine, **options: Any) -> Restored:
-        """Call `engine.restore`, and retry once a server that has died in it is back (R14)."""
+        """Call `engine.restore`, and retry once a server that has died in it is back."""
         retries_left = RESTORE_RETRIES
         while True:
             try:

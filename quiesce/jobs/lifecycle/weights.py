@@ -1,4 +1,4 @@
-"""Carries a job's weight update past servers that die or move, since the job restarts them (C4)."""
+"""Carries a job's weight update past servers that die or move, since the job restarts them."""
 
 from __future__ import annotations
 

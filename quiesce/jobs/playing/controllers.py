@@ -385,7 +385,7 @@ class JobController(RlController):
             if isinstance(self.gym, JobCoordinator) and gate.allows(entry.server):
                 await self.gym.until_responsive(entry.server)
 
-        if entry.expect != "recovery":  # Saves wait until those have a server again (L13).
+        if entry.expect != "recovery":  # Saves wait until those have a server again.
             await self._pacers[entry.server, gate].admit(until_absorbed)
         return await gate.wait_for_server(*await self.candidates(entry))
 
@@ -427,7 +427,7 @@ class JobController(RlController):
         return list(filter(None, map(self.ledger.get, side.siblings)))
 
     async def run_rollout(self, server: str, request: RunRequest) -> RunReply:
-        """Send a run, and the finished rollouts that its server requests for it (H41)."""
+        """Send a run, and the finished rollouts that its server requests for it."""
         await self.flush_log()
         if self._journals and request.expect == "recovery" and (entry := self.in_flight(request)):
             request = await self._journals.with_journal(request, entry)
@@ -476,7 +476,7 @@ class JobController(RlController):
         )
 
     async def _start_group_over(self, request: RunRequest, *, counted: bool) -> None:
-        """Start over the members on a stuck run's server, even those that have finished (H42)."""
+        """Start over the members on a stuck run's server, even those that have finished."""
         async with self._starting_over, self.mutation("start_over") as permit:
             if (entry := self.in_flight(request)) is None:
                 return

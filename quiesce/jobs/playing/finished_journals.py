@@ -1,4 +1,4 @@
-"""Reads the journals of finished rollouts back from a job's archive, to replay them (H41, R17)."""
+"""Reads the journals of finished rollouts back from a job's archive, to replay them."""
 
 from __future__ import annotations
 

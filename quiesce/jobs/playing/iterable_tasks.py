@@ -1,4 +1,4 @@
-"""A stream whose tasks come from an iterable, and so are saved by value (R15).
+"""A stream whose tasks come from an iterable, and so are saved by value.
 
 A restart must neither repeat nor omit a task. So it reads again, and discards, what had been read:
 from the beginning, or from a sampler's state at the trainer's checkpoint.

@@ -43,7 +43,7 @@ class LoggedJournals:
         return next(filter(self._plane.index.rows[JOURNAL].__contains__, keys), None)
 
     def doubt_columns(self, entry: LedgerEntry, reply: RunReply) -> dict[str, list[int]]:
-        """Mark each crash of a rollout whose logged session may have lacked a change (F14.9)."""
+        """Mark each crash of a rollout whose logged session may have lacked a change."""
         key = unlogged_change_key(entry.rollout_id, entry.lineage)
         if key not in self._plane.index.rows[JOURNAL]:
             return {}

@@ -1,4 +1,4 @@
-"""Remembers which saved rollouts another version of the user's code has played (R17)."""
+"""Remembers which saved rollouts another version of the user's code has played."""
 
 from __future__ import annotations
 

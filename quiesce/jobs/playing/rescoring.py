@@ -1,4 +1,4 @@
-"""Scores finished rollouts again with the current code, without calling the model (B8)."""
+"""Scores finished rollouts again with the current code, without calling the model."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from quiesce.util.logs import counted, logger
 
 log = logger("quiesce.job")
 
-MAX_WITHHELD_RUNS = 6  # Each waits longer for its judge (W88).
+MAX_WITHHELD_RUNS = 6  # Each waits longer for its judge.
 TRIES = 3  # for a rollout whose worker dies
 _RESULT_COLUMNS: Sequence[str] = ("reward", "result", PICKLE, "end", "error")
 REFUSING_TURNS = {
@@ -192,7 +192,7 @@ def rescored_history(old: History, reply: wire.RunReply) -> History:
 
 
 class JobRescoring:
-    """Gives new results to the finished rollouts that a job has restored (R17).
+    """Gives new results to the finished rollouts that a job has restored.
 
     It takes them all, because the fix may be in something that no digest covers.
     It uses servers of its own, so that no snapshot sees its runs.

@@ -1,4 +1,4 @@
-"""Hands the trainer only rows that it can train on, and has the others sampled again (O7)."""
+"""Hands the trainer only rows that it can train on, and has the others sampled again."""
 
 from __future__ import annotations
 

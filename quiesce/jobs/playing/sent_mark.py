@@ -1,4 +1,4 @@
-"""Remembers across a crash which rollouts were sent, including those that no snapshot has (H32)."""
+"""Remembers across a crash which rollouts were sent, including those that no snapshot has."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Evaluations and forks: rollouts that play on a job's servers, and belong to no training step.
 
 They are in the ledger, so snapshots save them. After a restore they wait until the trainer makes
-the same call again (O5). A trainer that composes its batches itself, as verl does, submits its
+the same call again. A trainer that composes its batches itself, as verl does, submits its
 groups here too.
 """
 

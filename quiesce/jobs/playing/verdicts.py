@@ -1,4 +1,4 @@
-"""Gives a sampler each verdict of `keep` exactly once, through any restart (R16).
+"""Gives a sampler each verdict of `keep` exactly once, through any restart.
 
 `keep` may teach the sampler, and a restart takes that back to its bookmark. So verdicts are
 numbered, and a bookmark counts those that it contains. Only the later ones are given again.

@@ -24,7 +24,7 @@ MAX_WAIT_S = 300.0  # for the rate limit of a call that belongs to no rollout
 class HostedApi(httpx.AsyncBaseTransport):
     """Adds the API key to calls that have none, and masks it in errors.
 
-    Agent servers repeat the calls of rollouts (W82). They never see the model calls of a tool or a
+    Agent servers repeat the calls of rollouts. They never see the model calls of a tool or a
     step, so those wait for a rate limit here.
     """
 

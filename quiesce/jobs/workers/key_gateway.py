@@ -1,4 +1,4 @@
-"""Lets the processes that an agent starts call the model without having its key (W74)."""
+"""Lets the processes that an agent starts call the model without having its key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sends calls to the model and to running tools through a proxy, if the agent's client would (W75).
+"""Sends calls to the model and to running tools through a proxy, if the agent's client would.
 
 The agent's process notes its client's choice in a header, and the server that makes the real call
 follows it. The header never names the proxy, or a program in a sandbox could have the model's key
@@ -195,7 +195,7 @@ class Proxy:
 
             await forward(url, headers, scope, receive, send)
             return
-        # The server outlives a crash, and only a WebSocket's state ends with its connection (H48).
+        # The server outlives a crash, and only a WebSocket's state ends with its connection.
         if (watch := getattr(SESSION.get(), "active_watch", None)) is not None:
             watch.note_unrecorded(CONNECTION, "keeps its sessions in a server of its own")
         request = Request(scope, receive)

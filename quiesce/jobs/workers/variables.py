@@ -40,7 +40,7 @@ _left_behind = set[str]()
 
 @frozen(eq=False)
 class ModelAccess:
-    """Lets `OpenAI()` call the model, although no variable that it reads has the model's key (W74).
+    """Lets `OpenAI()` call the model, although no variable that it reads has the model's key.
 
     Attributes:
         urls: The model's base URLs.
@@ -188,7 +188,7 @@ def users_value(name: str) -> str:
 
 
 def warn_when_read(names: Iterable[str]) -> None:
-    """Warn if the user's code reads one of the trainer's variables that is unset here (C10)."""
+    """Warn if the user's code reads one of the trainer's variables that is unset here."""
     _left_behind.update(set(names) - set(os.environ))
     if _left_behind:
         os.environ.__class__ = _Variables

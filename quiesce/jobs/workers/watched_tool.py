@@ -1,4 +1,4 @@
-"""Lets a rollout whose call hangs or kills a tool's process fail alone (L23)."""
+"""Lets a rollout whose call hangs or kills a tool's process fail alone."""
 
 from __future__ import annotations
 

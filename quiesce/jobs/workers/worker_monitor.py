@@ -1,4 +1,4 @@
-"""Watches a worker from outside, and finds the rollout that hung or killed it (L19 to L22)."""
+"""Watches a worker from outside, and finds the rollout that hung or killed it."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ MAX_CULPRITS = 1024
 
 
 def is_busy(folder: Path, server: str) -> bool:
-    """Return whether the supervisor has just seen an agent's code block this worker (L20)."""
+    """Return whether the supervisor has just seen an agent's code block this worker."""
     try:
         return time.time() - _busy_file(folder, server).stat().st_mtime < BUSY_FOR_S
     except OSError:

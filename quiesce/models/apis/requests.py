@@ -65,7 +65,7 @@ class Request:
 
     @property
     def key(self) -> str:
-        """The digest by which a replay matches the request (P6).
+        """The digest by which a replay matches the request.
 
         It covers the path, the tool names and the model's replies, but not the tools' output.
         """

@@ -1,4 +1,4 @@
-"""Sends a call to a model on another host through an aiohttp session's own connector (W79)."""
+"""Sends a call to a model on another host through an aiohttp session's own connector."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Records the HTTP calls of clients that are built on `asyncio.open_connection` (W76)."""
+"""Records the HTTP calls of clients that are built on `asyncio.open_connection`."""
 
 from __future__ import annotations
 

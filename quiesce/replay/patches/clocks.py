@@ -370,7 +370,7 @@ def _sources_of_step() -> ClockAndRandom | None:
 
 
 def _numpy_seed(real: Any) -> Any:
-    """Make `default_rng()` get the same seed in a rerun, although `secrets` is new there (H26)."""
+    """Make `default_rng()` get the same seed in a rerun, although `secrets` is new there."""
 
     def randbits(count: int) -> Any:
         if (sources := _entropy_sources() or _sources_of_step()) is None:

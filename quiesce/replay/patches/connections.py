@@ -1,4 +1,4 @@
-"""Notices the connections that no journal records: those of steps, tools and native clients (H29).
+"""Notices the connections that no journal records: those of steps, tools and native clients.
 
 Each use counts, and not only the opening, because rollouts share pools of connections. Calls to
 models do not count, as they leave nothing behind.

@@ -222,7 +222,7 @@ def _long_stream(library: Any) -> Any:
     return LongStream
 
 
-# -- cheaper responses, freed without the garbage collector (H20) ----------------------------------
+# -- cheaper responses, freed without the garbage collector ---------------------------------------
 # An httpx client gives each response a stream that refers back to it, to set `elapsed` when it is
 # closed. That cycle also keeps the request alive, whose body is the whole conversation so far.
 

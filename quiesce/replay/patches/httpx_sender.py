@@ -1,4 +1,4 @@
-"""Sends a call to a model on another host through an httpx client's own transport (W79)."""
+"""Sends a call to a model on another host through an httpx client's own transport."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Follows a run's work into plain threads, queues and other processes, for `callers` (W77)."""
+"""Follows a run's work into plain threads, queues and other processes, for `callers`."""
 
 from __future__ import annotations
 

@@ -102,7 +102,7 @@ def report_unknown_address(run: Scheduler, scheme: str, host: str, port: int | N
 
 
 def report_websocket(run: Scheduler, host: str, port: int | None) -> None:
-    """Mark the run as unreplayable because it opens a WebSocket that is not recorded (W71)."""
+    """Mark the run as unreplayable because it opens a WebSocket that is not recorded."""
     run.mark_unreplayable(
         f"opens a WebSocket to {host_and_port(host, port)} that cannot be recorded",
         'Connect with the asyncio client of `websockets`, to a tool whose mode is "replay".',

@@ -1,7 +1,7 @@
-"""Notices when a run starts a process, uses a Unix socket, or changes a file of the host (H29).
+"""Notices when a run starts a process, uses a Unix socket, or changes a file of the host.
 
 An audit hook sees most of that. The functions whose events are missing or say too little are
-patched. A replayed tool's session can take the place of the run (H48).
+patched. A replayed tool's session can take the place of the run.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def _observed(handler: Callable[..., None], real: Any) -> Any:
 
 
 def _note(run: Any, kind: UnrecordedKind, what: str) -> None:
-    if (call := environment_call()) is not None:  # It saves the run's temporary files (H50).
+    if (call := environment_call()) is not None:  # It saves the run's temporary files.
         if kind == PROCESS and not is_housekeeping():
             call.note_effect(what)
         return

@@ -1,4 +1,4 @@
-"""Patches `signal`, so that a rollout's handlers and alarms are its own in any thread (H27)."""
+"""Patches `signal`, so that a rollout's handlers and alarms are its own in any thread."""
 
 from __future__ import annotations
 

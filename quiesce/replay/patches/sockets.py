@@ -1,7 +1,7 @@
 """Records the HTTP calls that any client makes over a blocking socket, and notices all other use.
 
 A request belongs to the run that writes it, whichever run opened the connection. It is answered
-when the client begins to read, because only then has the client set its read timeout (W76).
+when the client begins to read, because only then has the client set its read timeout.
 
 A connection to a server of the job is put off until something needs it. A tool's address need not
 exist, and a replay must not depend on the model server. Other connections, such as a database
@@ -130,7 +130,7 @@ def _connect(real: Any) -> Any:
 
 @contextlib.contextmanager
 def _noting_unreached_model(host: Any) -> Iterator[None]:
-    """Note a call to another host's model that fails before it can be recorded (W79)."""
+    """Note a call to another host's model that fails before it can be recorded."""
     caller = callers.LIVE.get(callers.recording_run())
     if caller and caller.unreached and (body := _unsent_model_request()):
         caller.unreached.pop(messages_key(body), None)
@@ -397,14 +397,14 @@ def _read(
 
 @define
 class _OwnConnection:
-    """Sends a call to another host's model with the client's own TLS and proxy settings (W79)."""
+    """Sends a call to another host's model with the client's own TLS and proxy settings."""
 
     connection: socket.socket
     raw: bytes
     _is_used: bool = False
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
-        if self._is_used:  # The server may have closed the socket before a retry or a probe (W82).
+        if self._is_used:  # The server may have closed the socket before a retry or a probe.
             with httpx.Client(verify=getattr(self.connection, "context", True)) as client:
                 return client.send(request)
         self._is_used = True

@@ -51,7 +51,7 @@ NATIVE_CLIENTS = {
 
 PATCHES = (
     PatchGroup(
-        "Clocks leave out pauses, and a replay repeats their readings (H39).",
+        "Clocks leave out pauses, and a replay repeats their readings.",
         {
             "time": "time time_ns monotonic monotonic_ns perf_counter perf_counter_ns "
             "gmtime localtime ctime strftime",
@@ -60,7 +60,7 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "A replay skips steps, so a rollout that measures CPU time is then marked (H39).",
+        "A replay skips steps, so a rollout that measures CPU time is then marked.",
         {
             "time": "process_time process_time_ns thread_time thread_time_ns",
             "os": "times",
@@ -68,7 +68,7 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "Pauses extend the time limits in a thread's own event loop (H39).",
+        "Pauses extend the time limits in a thread's own event loop.",
         {"asyncio.BaseEventLoop": "call_at"},
     ),
     PatchGroup(
@@ -83,7 +83,7 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "A replay repeats the names of temporary files (H30).",
+        "A replay repeats the names of temporary files.",
         {"tempfile": "_Random _get_candidate_names _sanitize_params mktemp"},
     ),
     PatchGroup(
@@ -115,7 +115,7 @@ PATCHES = (
         {"httpx.Cookies": "extract_cookies", "httpx.Response": "iter_raw aiter_raw"},
     ),
     PatchGroup(
-        "A call is cheap, and its request is freed without the garbage collector (H20).",
+        "A call is cheap, and its request is freed without the garbage collector.",
         {"httpx._client.BoundAsyncStream": "__init__ aclose", "httpx._urls": "urlparse"},
     ),
     PatchGroup(
@@ -128,7 +128,7 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "Work in a thread or a pool belongs to the rollout that has started it (W77).",
+        "Work in a thread or a pool belongs to the rollout that has started it.",
         {
             "threading.Thread": "start",
             "concurrent.futures.ThreadPoolExecutor": "submit",
@@ -145,7 +145,7 @@ PATCHES = (
         condition="The agent uses a thread of anyio 4.17 or later.",
     ),
     PatchGroup(
-        "Work and results that pass between rollouts, or that nobody takes, are noticed (W77).",
+        "Work and results that pass between rollouts, or that nobody takes, are noticed.",
         {
             "queue.Queue": "_put _get",
             "queue.PriorityQueue": "_put _get",
@@ -159,7 +159,7 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "A deadline that goes to another process is noticed, as in the work of a pool (H39).",
+        "A deadline that goes to another process is noticed, as in the work of a pool.",
         {
             "multiprocessing.connection.Connection": "send",
             "multiprocessing.queues.Queue": "put",
@@ -168,15 +168,15 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "A thread's wait shows how it has ended, and does not hang the event loop (H28, H39).",
+        "A thread's wait shows how it has ended, and does not hang the event loop.",
         {"threading": "_allocate_lock", "threading.Thread": "join"},
     ),
     PatchGroup(
-        "A thread's idle event loop is not taken for work beside a held call (H39).",
+        "A thread's idle event loop is not taken for work beside a held call.",
         {"selectors.DefaultSelector": "select"},
     ),
     PatchGroup(
-        "Each rollout has its own signal handlers and alarm (H27).",
+        "Each rollout has its own signal handlers and alarm.",
         {
             "signal": "signal getsignal alarm setitimer getitimer raise_signal",
             "os": "kill",
@@ -184,18 +184,18 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "A sleep may be a deadline, and an alarm interrupts it (H27, H28, W77).",
+        "A sleep may be a deadline, and an alarm interrupts it.",
         {"time": "sleep"},
     ),
     PatchGroup(
-        "Once a thread has set an alarm, that interrupts its waits (H27).",
+        "Once a thread has set an alarm, that interrupts its waits.",
         {
             "selectors.PollSelector": "select",
             "subprocess.Popen": "wait communicate",
         },
     ),
     PatchGroup(
-        "Effects that a restore repeats are noticed where Python has no audit event (H32).",
+        "Effects that a restore repeats are noticed where Python has no audit event.",
         {
             "os": "open mkfifo mknod",
             "multiprocessing.process.BaseProcess": "start",
@@ -208,16 +208,16 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "The connections of native clients are noticed (H29).",
+        "The connections of native clients are noticed.",
         NATIVE_CLIENTS,
         condition="The client is imported.",
     ),
     PatchGroup(
-        "The supervisor learns whose code has killed a process (L19).",
+        "The supervisor learns whose code has killed a process.",
         {"os": "killpg"},
     ),
     PatchGroup(
-        "Callbacks show whose code runs (L19), and which tasks a timer wakes (W77).",
+        "Callbacks show whose code runs, and which tasks a timer wakes.",
         {"asyncio.Handle": "_run"},
     ),
     PatchGroup(

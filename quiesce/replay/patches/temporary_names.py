@@ -1,4 +1,4 @@
-"""Makes `tempfile` use the folder and the names of the calling run (H30).
+"""Makes `tempfile` use the folder and the names of the calling run.
 
 `gettempdir` stays as it is, because code uses it to find what all rollouts share.
 """

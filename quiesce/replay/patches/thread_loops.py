@@ -1,4 +1,4 @@
-"""Notes which tasks a timer wakes, and who starts those of a thread's own event loop (W77).
+"""Notes which tasks a timer wakes, and who starts those of a thread's own event loop.
 
 There each task names itself in its context, of which its timers, callbacks and children get a copy.
 """

@@ -53,7 +53,7 @@ def _wrap_future(real: Any) -> Any:
 
 
 def _in_threads_own_loop(future: Any, wrapped: asyncio.Future[Any]) -> asyncio.Future[Any]:
-    """Set a job's clock when the call or the other job that it awaits has ended (H39)."""
+    """Set a job's clock when the call or the other job that it awaits has ended."""
     if (job := THIS_THREAD.job) is not None:
         if (awaited := subtask_of(future)) is None:
             wrapped.add_done_callback(lambda _: job.time.end_call())

@@ -1,4 +1,4 @@
-"""Extends the time limits of a thread's own event loop, such as that of `asyncio.run` (H39).
+"""Extends the time limits of a thread's own event loop, such as that of `asyncio.run`.
 
 That loop keeps the true time. A timer whose task makes calls follows the run's clock instead. If
 that clock jumps over it, as by a saved reply, the run is marked.

@@ -1,7 +1,7 @@
-"""Patches the waits of threads, so that alarms end them (H27) and the server outlasts them (H28).
+"""Patches the waits of threads, so that alarms end them and the server outlasts them.
 
 Futures, events, queues and semaphores all wait on a lock that `threading.Condition` allocates.
-That lock also shows when a time limit expires, after which a model's reply is late (W77).
+That lock also shows when a time limit expires, after which a model's reply is late.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Records a loop's connections that use the asyncio client of `websockets`, as OpenEnv's do.
 
 Each operation is a call through the run's transport (`journal/websocket_calls.py`). A connection
-that cannot be recorded is made directly, with a warning (W71).
+that cannot be recorded is made directly, with a warning.
 """
 
 from __future__ import annotations

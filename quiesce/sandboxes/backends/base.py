@@ -168,7 +168,7 @@ class _Program(RunningSandbox):
         return await self._workspace.save(contents)
 
     async def _save_if_idle(self, contents: Contents) -> State:
-        """Save a sandbox that has no program, unless it holds more than files (P26)."""
+        """Save a sandbox that has no program, unless it holds more than files."""
         ended = self._commands_ended
         found, ipc = await list_processes(self._send)
         if alive := [proc for proc in found if proc.key not in self._inits]:
@@ -285,7 +285,7 @@ class BaseSandbox(ABC, Generic[Opened, Running]):
         opening = asyncio.create_task(self._open(launch, claim.path, stack))
         self._started[launch.name] = started = _Started[Opened, Running](claim, stack, opening)
         # If this were cancelled, a thread or service would still create the sandbox, and nothing
-        # could remove it (P12).
+        # could remove it.
         opened = await shield(opening)
         started.program = await self._begin(opened, launch, state, contents)
         return started.program
@@ -351,7 +351,7 @@ class BaseSandbox(ABC, Generic[Opened, Running]):
             claim.release()
 
     async def _remove_abandoned(self) -> None:
-        """Remove the sandboxes that dead servers left behind (P12)."""
+        """Remove the sandboxes that dead servers left behind."""
         for claim in self._scratch.abandoned():
             try:
                 await self._remove(claim)
@@ -385,7 +385,7 @@ class ToolSandbox(BaseSandbox[SandboxConnection, _Program]):
         workspace = Workspace(opened.send, opened.layout, self._max_bytes, launch.door)
         await workspace.begin(state, contents, has_program=bool(launch.command))
         keepalives = None
-        # An entry point runs only on the image's files, because saved ones have its effects (P36).
+        # An entry point runs only on the image's files, because saved ones have its effects.
         if opened.start_services and (state is None or workspace.writes_late):
             keepalives = await opened.start_services()
         program = _Program(opened, launch, workspace, self._stateless, new=state is None)
@@ -396,7 +396,7 @@ class ToolSandbox(BaseSandbox[SandboxConnection, _Program]):
         return program
 
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
-        """Split the last saved state into the program's folders and the task's folders (P20).
+        """Split the last saved state into the program's folders and the task's folders.
 
         Examples are the home folder and the workspace, respectively.
 

@@ -1,4 +1,4 @@
-"""Builds the bubblewrap command line that sets a sandbox's mounts and privileges (P11)."""
+"""Builds the bubblewrap command line that sets a sandbox's mounts and privileges."""
 
 from __future__ import annotations
 

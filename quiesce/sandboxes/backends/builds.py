@@ -1,4 +1,4 @@
-"""Recognises a container image that was built again, as on a new host (P24).
+"""Recognises a container image that was built again, as on a new host.
 
 Each build has another digest and newer modification times. A saved state fits another build if the
 files are equal. They then get their old times back, or `make` would skip the agent's edits.

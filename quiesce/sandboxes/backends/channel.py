@@ -97,7 +97,7 @@ class Channel:
         self._receiving = asyncio.create_task(self._receive())
 
     async def start(self, saved: ChannelState, *, end_processes: bool) -> None:
-        """Verify the sandbox's processes, and take over the work that was in flight (P27)."""
+        """Verify the sandbox's processes, and take over the work that was in flight."""
         alive = {pid for pid, _, _ in (await self._freeze()).processes}
         self._calls = saved.calls
         if end_processes:

@@ -405,7 +405,7 @@ class ContainerEngine:
         await self._remove_labelled(folder.parent, lambda owners: owners & {container_name(folder)})
 
     async def remove_orphans(self, scratch: Path) -> None:
-        """Remove the labelled containers whose host folder is gone, as after a reboot (P12)."""
+        """Remove the labelled containers whose host folder is gone, as after a reboot."""
         await self._remove_labelled(
             scratch, lambda owners: owners - set(map(container_name, scratch.iterdir()))
         )

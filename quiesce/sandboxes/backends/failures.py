@@ -1,4 +1,4 @@
-"""Whose fault a sandbox's failure is, and which failed starts are tried again (P32 to P34)."""
+"""Whose fault a sandbox's failure is, and which failed starts are tried again."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ async def start_sandbox(
         try:
             return await sandbox.start(launch, state, contents)
         except (UnusableImage, ValueError) as error:
-            # The rollout's own failure is held back until another rollout has succeeded (O3).
+            # The rollout's own failure is held back until another rollout has succeeded.
             warn_once(f"A task's sandbox cannot start. {error}")
             raise UnusableImage(str(error)) from error
         except RegistryUnavailable as error:

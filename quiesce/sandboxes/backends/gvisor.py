@@ -1,4 +1,4 @@
-"""Sandboxes on gVisor, whose checkpoints hold processes and their memory as well as files (P27)."""
+"""Sandboxes on gVisor, whose checkpoints hold processes and their memory as well as files."""
 
 from __future__ import annotations
 
@@ -314,7 +314,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
                 await call_tool(
                     channel.send, dict, text.encode(), operation="write_file", path=path
                 )
-            # A checkpoint has the entry point's processes, so a restore never gets here (P36).
+            # A checkpoint has the entry point's processes, so a restore never gets here.
             service = opened.settings.service
             main = engines.container_of(channel.send, opened.image, service, paths, proxies.env)
             await services.lay_out(main, [service])
@@ -435,7 +435,7 @@ def _chunks(path: Path) -> Iterator[bytes]:
 def _unpack(
     state: State, contents: Contents, bundle: _Bundle, folder: Path
 ) -> tuple[_CheckpointValue, ChannelState]:
-    """Write a saved checkpoint into a new folder. Raise StateRejected if it does not fit (P24)."""
+    """Write a saved checkpoint into a new folder. Raise StateRejected if it does not fit."""
     try:
         value = msgspec.convert(state.value, _CheckpointValue)
         for what, then in value.requires.items():

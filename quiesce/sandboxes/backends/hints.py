@@ -1,4 +1,4 @@
-"""What the host does to make the scans inside a sandbox cheap (P28)."""
+"""What the host does to make the scans inside a sandbox cheap."""
 
 from __future__ import annotations
 

@@ -143,6 +143,6 @@ def _write(file: Path, data: bytes) -> None:
 
 def _read(file: Path) -> bytes:
     """Return a downloaded file's bytes. Raise SandboxError unless it is a regular file."""
-    if file.is_symlink() or not file.is_file():  # `docker cp` copies a link as a link (P11)
+    if file.is_symlink() or not file.is_file():  # `docker cp` copies a link as a link
         raise SandboxError("the command's output file in the sandbox is no longer a regular file")
     return file.read_bytes()

@@ -36,7 +36,7 @@ from quiesce.util.daemons import to_daemon
 PROC = Path("/proc")
 
 
-# -- checking the host (P25) -----------------------------------------------------------------------
+# -- checking the host ----------------------------------------------------------------------------
 
 
 def check(bwrap: str, scratch: Path, *, overlay: bool) -> None:
@@ -149,7 +149,7 @@ def _read(name: str) -> str:
 
 # -- copying an image ------------------------------------------------------------------------------
 # Only a copy behaves like an ordinary file system. An unprivileged overlay cannot rename the
-# image's folders, and breaks its hard links on write (P25).
+# image's folders, and breaks its hard links on write.
 
 
 class ImageCopier:

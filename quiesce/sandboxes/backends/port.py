@@ -1,4 +1,4 @@
-"""The interfaces of a sandbox and of the tool inside it (specs/programs.md)."""
+"""The interfaces of a sandbox and of the tool inside it."""
 
 from __future__ import annotations
 
@@ -292,7 +292,7 @@ class CommandSandbox(Sandbox, Protocol):
         """Return a state that starts with the current files and no process, whatever is running."""
 
 
-# -- requests to the tool inside a sandbox (P11) ---------------------------------------------------
+# -- requests to the tool inside a sandbox --------------------------------------------------------
 
 
 class _ErrorResponse(msgspec.Struct):

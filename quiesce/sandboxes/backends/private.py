@@ -1,4 +1,4 @@
-"""The host's files that a sandbox sees only on request, even inside a folder that is mounted (P48).
+"""The host's files that a sandbox sees only on request, even inside a folder that is mounted.
 
 A worker serves one job, so it has one list of them, which holds for every sandbox that it starts.
 """

@@ -1,4 +1,4 @@
-"""Decides whether a restore would bring back a sandbox's processes (P21, P22).
+"""Decides whether a restore would bring back a sandbox's processes.
 
 A restore starts the program again, and the program runs its setup again. That recreates the
 program's own processes, and the setup's processes as they were at the first model call. Any other

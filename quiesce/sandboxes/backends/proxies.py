@@ -1,4 +1,4 @@
-"""Gives a sandbox the host's proxy variables, without their credentials (P35).
+"""Gives a sandbox the host's proxy variables, without their credentials.
 
 Snapshots hold a sandbox's output, and on gVisor its memory. So a proxy that needs a password is
 replaced with a port inside the sandbox, and the host adds the password to each request.

@@ -1,4 +1,4 @@
-"""Decides which files a restored program keeps when the saved files are written (P9, P22).
+"""Decides which files a restored program keeps when the saved files are written.
 
 By then the program has run its setup again, and in a replay also its own tools. The saved files
 take precedence, except over files that belong to the new processes.
@@ -63,7 +63,7 @@ def changes(now: Tree, wanted: Tree) -> dict[str, Node]:
 
     Raises:
         SandboxError: An original file of the image is needed, but it was overwritten and the
-            snapshot has no copy (P9).
+            snapshot has no copy.
     """
     remade = {p for p, node in wanted.items() if node.was == "replaced" != now.get(p, GONE).was}
     if remade:

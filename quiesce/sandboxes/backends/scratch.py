@@ -1,4 +1,4 @@
-"""Scratch folders that a process locks, so that others can find them once it has died (P12)."""
+"""Scratch folders that a process locks, so that others can find them once it has died."""
 
 from __future__ import annotations
 

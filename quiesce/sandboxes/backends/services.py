@@ -1,4 +1,4 @@
-"""Starts the processes that a task's containers begin with, such as an ENTRYPOINT (P36).
+"""Starts the processes that a task's containers begin with, such as an ENTRYPOINT.
 
 The tool stays each container's first process, and starts the service's process as its child.
 """

@@ -1,4 +1,4 @@
-"""Saves and restores the files of one sandbox, through the tool inside it (P8, P9).
+"""Saves and restores the files of one sandbox, through the tool inside it.
 
 The host never opens a path that a program chose. It does not trust the sandbox's responses, and
 computes the digests of the received bytes itself.
@@ -163,7 +163,7 @@ class _SetupRecord(Struct):
         watched: The paths that the setup changed in watched folders.
         cleared: The image's folders that the setup deleted.
         from_image: Whether a restore runs the setup on the image, and writes the saved files only
-            at the save point (P22).
+            at the save point.
         tmpdir: The `Layout.tmpdir` with which the rollout began.
         times: The packed modification times of the image's files, by folder.
         build: The container image on which the rollout began, if it was built locally.
@@ -321,7 +321,7 @@ class Workspace:
         return self._origin.tmpdir
 
     async def end_setup(self, contents: Contents, running: ProcessSummary) -> None:
-        """Record the files that the program changed before its first model call (P22).
+        """Record the files that the program changed before its first model call.
 
         They and the `running` processes decide whether a restore must repeat the program's startup
         on the original image.
@@ -344,7 +344,7 @@ class Workspace:
     async def save(self, contents: Contents) -> State:
         """Copy the changed files into `contents`, and return the state that describes them.
 
-        Raise IncompleteState if a file changed on a mount that is not saved (P23).
+        Raise IncompleteState if a file changed on a mount that is not saved.
         """
         await self._scan_until_stable(contents)
         if changed := self._watched.items() ^ self._watched_after_setup.items():
@@ -355,7 +355,7 @@ class Workspace:
         return await to_daemon(self._state, self._pages.values(), contents)
 
     async def put(self, state: State, contents: Contents, running: ProcessSummary = IDLE) -> None:
-        """Reset the files to `state`, except those that the restarted program relies on (P9)."""
+        """Reset the files to `state`, except those that the restarted program relies on."""
         await self._scan_until_stable(contents)
         saved = await to_daemon(self._read_state, state, contents)
         if saved.origin and (other := self._watched.keys() ^ saved.origin.watched):
@@ -387,7 +387,7 @@ class Workspace:
         """Update the task's files to `state`, in place of rerunning a replayed turn's commands.
 
         Agents detect changes by mtime. So changed files get the current time, and files that differ
-        only in mtime are left alone. `running` says which files are open (P20).
+        only in mtime are left alone. `running` says which files are open.
         """
 
         def to_make() -> Tree:
@@ -471,7 +471,7 @@ class Workspace:
     def _read_state(self, state: State, contents: Contents) -> _Saved:
         """Decode a saved listing of files.
 
-        Raise SandboxError if it is damaged, or was saved from another sandbox image (P24).
+        Raise SandboxError if it is damaged, or was saved from another sandbox image.
         """
 
         def read(digest: str, kind: type[T]) -> T:

@@ -154,7 +154,7 @@ class ProgramAttempt:
         return outcome
 
     def check_own_limits(self, exit_code: int | None = None) -> None:
-        """Raise ReplayMismatch if a resumed program outlasts a limit on its command line (P16).
+        """Raise ReplayMismatch if a resumed program outlasts a limit on its command line.
 
         A restore resets the program's own turn counter and timer, so it would stop too late. With
         its memory, the timer includes the downtime, so it would stop too early.
@@ -183,7 +183,7 @@ class ProgramAttempt:
         return httpx.Request(method, url, headers=headers, content=body)
 
     def warn_of_bypass(self, evidence: str) -> None:
-        """Warn once that the program seems to call a model without using the gateway (P13)."""
+        """Warn once that the program seems to call a model without using the gateway."""
         what = "Only calls to the URL in OPENAI_BASE_URL or ANTHROPIC_BASE_URL are saved"
         if self.run.warn(
             "bypass",
@@ -230,7 +230,7 @@ class ProgramAttempt:
         return entry
 
     async def restore_turn_files(self, number: int) -> None:
-        """In a replay, set the sandbox's files to their state at saved call `number` (P20).
+        """In a replay, set the sandbox's files to their state at saved call `number`.
 
         Do nothing if no change to the files was saved for that call.
         """
@@ -267,7 +267,7 @@ class ProgramAttempt:
         await self._restore_save_point()
 
     async def _restore_save_point(self) -> None:
-        """Restore the save point's files, and let the program continue (P9).
+        """Restore the save point's files, and let the program continue.
 
         The program's built-in tools ran again in the replay, and may have changed files twice.
         """
@@ -336,9 +336,9 @@ class ProgramAttempt:
         try:
             outcome, row = await self._calls.call_model(entry, outgoing)
             run.clock.call(entry.number).finish()
-            run.move(entry.number, GATE)  # count as parked, so that no save waits for a copy (P1)
+            run.move(entry.number, GATE)  # count as parked, so that no save waits for a copy
             gate.wake_drain()
-            await run.until_copied()  # the program must wait until the copy is complete (P2)
+            await run.until_copied()  # the program must wait until the copy is complete
             while gate.holds_replies:
                 await gate.until(lambda: not gate.holds_replies)
                 await run.until_copied()

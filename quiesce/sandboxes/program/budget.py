@@ -1,4 +1,4 @@
-"""Limits on a rollout's turns, tokens and active time, which count across restores (P16)."""
+"""Limits on a rollout's turns, tokens and active time, which count across restores."""
 
 from __future__ import annotations
 

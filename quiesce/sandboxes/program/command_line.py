@@ -121,7 +121,7 @@ class CommandLine:
 class CommandPatterns:
     """The compiled `random_names` and `helper_commands` arguments of `ProgramServer`.
 
-    Both are searched for in a shell's last argument, which is the command after `-c` (P5).
+    Both are searched for in a shell's last argument, which is the command after `-c`.
     """
 
     random_names: Sequence[re.Pattern[bytes]]

@@ -1,4 +1,4 @@
-"""Records a program's shell commands, and answers them from the journal in a replay (P5)."""
+"""Records a program's shell commands, and answers them from the journal in a replay."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class ShellCommands:
         `arguments` are the shell's arguments, joined by null bytes. Raises ReplayMismatch if a
         replay runs a command that the saved run did not.
         """
-        if not self._live.is_set() and not self.in_setup:  # the setup always runs (P22)
+        if not self._live.is_set() and not self.in_setup:  # the setup always runs
             digest = digest_of(arguments)
             if (printed := self._recorded.command(digest)) is not None:
                 return printed

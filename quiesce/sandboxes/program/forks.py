@@ -15,7 +15,7 @@ from quiesce.storage.journal.program_journal import fork_details
 
 
 class SavePointArchive:
-    """Save points, each under the random name in its model call's journal entry (P31).
+    """Save points, each under the random name in its model call's journal entry.
 
     A turn that is played again gets another name, so a history never meets the files of another
     one. All methods block.

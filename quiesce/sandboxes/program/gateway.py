@@ -1,4 +1,4 @@
-"""The gateway, which is the only part of quiesce that a sandbox can reach (P10).
+"""The gateway, which is the only part of quiesce that a sandbox can reach.
 
     /<key>/v1/...              model calls, in any API that the policy server supports
     /<key>/commands[/...]      reports from the stand-in for the shell
@@ -59,7 +59,7 @@ _RUNNING = re.compile(r"/commands/([0-9a-f]{64})/((?:[0-9a-f]{2})*)")
 _FORWARDED = re.compile("content-type|accept|authorization|(x-)?api-key|(anthropic|openai)-.*")
 _STATUS = {"record": 201, "setup": 202, "unrecorded": 204}
 
-# -- keep-alives for slow model calls (P19) --------------------------------------------------------
+# -- keep-alives for slow model calls -------------------------------------------------------------
 
 
 class KeepAlive:
@@ -313,7 +313,7 @@ def _parse_request(path: str, body: bytes) -> Request:
 async def _until_disconnect(incoming: Incoming, work: Awaitable[Any]) -> Any:
     """Await the model call `work`, and cancel it if the program disconnects.
 
-    A reply that the program never receives must not count as a turn (P4).
+    A reply that the program never receives must not count as a turn.
     """
     task, gone = asyncio.ensure_future(work), asyncio.ensure_future(incoming.receive())
     try:

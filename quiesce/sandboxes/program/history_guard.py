@@ -1,6 +1,6 @@
 """Stops a restored program from showing the model a history that differs from the saved one.
 
-This module does no I/O (P17).
+This module does no I/O.
 """
 
 from __future__ import annotations

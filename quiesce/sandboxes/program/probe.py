@@ -1,4 +1,4 @@
-"""Repeats a program's turns without the model, to see whether they destroy its sandbox (P30)."""
+"""Repeats a program's turns without the model, to see whether they destroy its sandbox."""
 
 from __future__ import annotations
 

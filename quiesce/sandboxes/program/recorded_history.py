@@ -2,7 +2,7 @@
 
 A handoff is possible only in the main conversation, which is the one that the program began with.
 A handed-off program believes that it is in its first turn. That is harmless only if the program
-has so far done nothing but answer the model (P7).
+has so far done nothing but answer the model.
 """
 
 from __future__ import annotations
@@ -162,7 +162,7 @@ class RecordedHistory:
         return printed
 
     def replay(self, request: Request) -> Entry:
-        """Consume and return the saved call that matches, or raise ReplayMismatch (P6)."""
+        """Consume and return the saved call that matches, or raise ReplayMismatch."""
         key, journal = request.key, self._journal
         alike = [entry for entry in self.left if entry.digest == key]
         # The first requests of sub-agents have the same key, so compare their contents too.
@@ -176,7 +176,7 @@ class RecordedHistory:
         return alike[0]
 
     def hand_off(self, request: Request) -> Entry | None:
-        """Match a restarted program's first request to the call in flight at the save (P7).
+        """Match a restarted program's first request to the call in flight at the save.
 
         The program gets that call's reply, and so skips the earlier turns. Return None for an
         unrelated request without tools, such as for a chat title. Raises ReplayMismatch.

@@ -26,7 +26,7 @@ class ProgramRun(ServerRun):
 
     Attributes:
         saved: The run as of its last save point. It is replaced but never mutated, so that a save
-            need not stop the program (P1).
+            need not stop the program.
         newest: The last state that the sandbox returned, whether or not it became a save point.
         copying: The task that takes the next save point.
         restored: The journal that the run was restored with. Falling back does not change it.
@@ -95,7 +95,7 @@ class ProgramRun(ServerRun):
             self._set_saved(evolve(record, entries=entries, resumptions=marks), point)
 
     def fall_back(self, fallback: SavePoint) -> None:
-        """Go back to an earlier save point, and drop the turns after it (P18)."""
+        """Go back to an earlier save point, and drop the turns after it."""
         assert self.saved.point is not None
         point, record = evolve(fallback, contents=self.saved.point.contents), self.saved.record()
         entries = tuple(
@@ -113,7 +113,7 @@ class ProgramRun(ServerRun):
         self._set_saved(record, point)
 
     async def suspend_for_new_sandbox(self, why: str) -> None:
-        """End this run, so that the trainer starts the next one from its save point (P30)."""
+        """End this run, so that the trainer starts the next one from its save point."""
         self.sandbox_deaths += 1
         self.died_at_turn = 0 if self.unsaved_turns else len(self.journal.committed())
         self.saved = evolve(

@@ -35,7 +35,7 @@ from quiesce.util import strict
 
 MAX_BYTES = 1 << 26  # limit on the replaced versions of one rollout's files
 
-# -- the files of earlier turns, for a program's built-in tools in a replay (P20) ------------------
+# -- the files of earlier turns, for a program's built-in tools in a replay -----------------------
 
 
 @runtime_checkable
@@ -94,7 +94,7 @@ class TurnFiles:
 
 @frozen(eq=False)
 class SavePoint:
-    """A point to resume from: a program's files while all of it waited for the model (P2).
+    """A point to resume from: a program's files while all of it waited for the model.
 
     Attributes:
         contents: The file contents of `state`, and also those of `steps` and `fallback`.
@@ -102,7 +102,7 @@ class SavePoint:
         ways: The methods by which a restored program can get back to this point.
         entries: The length of the journal at that instant.
         steps: The files of earlier turns, if they were retained.
-        fallback: An earlier save point that allows a method which this one does not (P18).
+        fallback: An earlier save point that allows a method which this one does not.
     """
 
     state: State

@@ -1,8 +1,8 @@
-"""Takes the save points of one running program (P2, P3).
+"""Takes the save points of one running program.
 
 It may be saved only while none of its conversations is using tools, which is inferred from requests
 and replies. It must also have repeated each model call whose reply it never got, or else it gets no
-reward either (P15).
+reward either.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class LostCalls:
             self._cancelled[request.end] = sequence
 
     def check_hang_up(self, request: Request, model_responds: Coroutine[Any, Any, bool]) -> None:
-        """Begin to find out whether only this call's reply took too long (P15)."""
+        """Begin to find out whether only this call's reply took too long."""
         self._checks[request.end] = asyncio.create_task(model_responds)
 
     async def accept_hang_ups(self) -> bool:
@@ -223,7 +223,7 @@ class Saver:
         self.lost_calls, self.budget = LostCalls(), Budget(run, context.limits)
         self._main_conversation, self._failure = MainConversation(run.journal), ""
         self._saves_memory = saves_processes(context.sandbox)
-        # Memory is expensive to save, so that waits for a snapshot, unless forks need it (P29).
+        # Memory is expensive to save, so that waits for a snapshot, unless forks need it.
         self._saves_every_call = not self._saves_memory or context.archive is not None
         self.is_due = self._saves_every_call
 
@@ -260,7 +260,7 @@ class Saver:
                 await self._retain(point, version)
                 # No save point may change while the server is held (H9).
                 await gate.until(lambda: not gate.drained)
-                if run.journal.version == version:  # no call or command has begun or ended (P2)
+                if run.journal.version == version:  # no call or command has begun or ended
                     run.set_save_point(self._with_fallback(point))
                     self._failure, self.is_due = "", self._saves_every_call
                     counts["save_points"] += 1
@@ -285,7 +285,7 @@ class Saver:
         return SavePoint(state, self.contents, open_calls, (), entries, active_s, earlier)
 
     async def _retain(self, point: SavePoint, version: int) -> None:
-        """Archive a save point for forks, if the journal ends with its only open call (P31)."""
+        """Archive a save point for forks, if the journal ends with its only open call."""
         archive, journal = self._context.archive, self._run.journal
         if archive is None or journal.version != version or point.open_calls != (point.entries,):
             return
@@ -307,7 +307,7 @@ class Saver:
         return state
 
     async def _turn_files(self, number: int) -> saved.TurnFiles | None:
-        """Return the sandbox's files at each turn up to journal entry `number`, for replay (P20).
+        """Return the sandbox's files at each turn up to journal entry `number`, for replay.
 
         Return None if no replay could use them, an earlier turn's are missing, or they are too
         large.
@@ -359,7 +359,7 @@ class Saver:
 
 
 def _newest_with(ways: Collection[ResumeMethod], point: SavePoint | None) -> SavePoint | None:
-    """Return a chain with the newest save point for each resume method in `ways` (P18).
+    """Return a chain with the newest save point for each resume method in `ways`.
 
     It searches `point` and its older fallbacks, and returns None if none supports any of them.
     """

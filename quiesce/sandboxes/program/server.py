@@ -356,7 +356,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
             return None, outages.error_of(error)
 
     async def _run_or_restore(self, run: ProgramRun) -> Any:
-        """Return the program's result. If its sandbox dies, find out whose act that was (P30)."""
+        """Return the program's result. If its sandbox dies, find out whose act that was."""
         try:
             if run.saved.point is None:
                 return await self._run_once(run, None)
@@ -409,7 +409,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
     async def _resume(self, run: ProgramRun) -> Any:
         """Try each resume method on each save point, newest first. If all fail, start over.
 
-        Each attempt gets a new sandbox, so that their files never mix (P7).
+        Each attempt gets a new sandbox, so that their files never mix.
         """
         newest = run.saved.point
         assert newest is not None
@@ -545,7 +545,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
         return program
 
     async def _stop(self, sandbox: Sandbox, name: str) -> None:
-        """Stop a sandbox, and finish doing so even if the run is cancelled meanwhile (P12)."""
+        """Stop a sandbox, and finish doing so even if the run is cancelled meanwhile."""
 
         async def stop() -> None:
             try:
@@ -581,7 +581,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
     # -- Part ----------------------------------------------------------------------------------
 
     async def _precopy(self, message: wire.Precopy) -> wire.Report:
-        """Before a save, save the memory of the programs that wait for the model (P29)."""
+        """Before a save, save the memory of the programs that wait for the model."""
         if attempts := self._attempts_due(message.fence):
             tasks = self._save_memory(attempts, os.cpu_count() or 1)
             await asyncio.wait(tasks, timeout=message.timeout_s / 2)
@@ -600,7 +600,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
         return [self._track(asyncio.create_task(save_in_turn())) for _ in range(count)]
 
     def freeze(self) -> None:
-        """In a save with a deadline, take the save points that a precopy would have (P29)."""
+        """In a save with a deadline, take the save points that a precopy would have."""
         attempts, self._unsaved, gate = self._unsaved, [], self.gate
         is_save = gate.phase == CLOSING and gate.fence and not gate.is_held_by(pause_id(gate.fence))
         if attempts and is_save and gate.skips_stragglers:
@@ -628,8 +628,8 @@ class ProgramServerCore(RunServer[ProgramRun]):
     def blockers(self) -> list[str]:
         """Return the rollouts with a model call in flight.
 
-        A save waits for these calls, so that their replies are saved too (P1). One with a deadline
-        also waits for the save points that it has started (P29).
+        A save waits for these calls, so that their replies are saved too. One with a deadline
+        also waits for the save points that it has started.
         """
         if not all(task.done() for task in self._late_saves):
             return [SAVING_MEMORY]
@@ -823,7 +823,7 @@ def _check_end(attempt: ProgramAttempt, ended: Exit) -> None:
             f"the program ended with code {ended.code} before it reached its save point"
         )
     attempt.check_own_limits(ended.code)
-    if outage := attempt.lost_calls.outage:  # a lost call was not repeated (P15)
+    if outage := attempt.lost_calls.outage:  # a lost call was not repeated
         raise Outage(MODEL_SERVER, outage)
     journal = attempt.run.journal
     error = None if journal.committed() else outages.last_refusal(journal.record())

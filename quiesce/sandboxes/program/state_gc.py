@@ -1,4 +1,4 @@
-"""Tells a sandbox which of its external states no snapshot needs any more (P14).
+"""Tells a sandbox which of its external states no snapshot needs any more.
 
 Other processes prune snapshots, even while no server runs. So each state gets a note, which is a
 small file on this host, and a sweep compares the notes with the states that snapshots still name.

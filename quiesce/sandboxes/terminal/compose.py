@@ -1,4 +1,4 @@
-"""Turns a Harbor task's Compose file into the services that quiesce runs (P36, P37).
+"""Turns a Harbor task's Compose file into the services that quiesce runs.
 
 Harbor puts its own definition of `main` under that file, and sets the variables that it may use.
 """

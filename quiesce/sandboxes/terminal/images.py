@@ -152,7 +152,7 @@ async def _image(
     """Return a task's image, building it with the engine `program` if necessary.
 
     This host's workers share a recent failure, unless it came before `since_s`. So a job that is
-    started after a repair builds again (P33).
+    started after a repair builds again.
 
     Args:
         build: What a Compose file says to build instead.
@@ -212,7 +212,7 @@ async def _build(engine: ContainerEngine, spec: ServiceBuild, config: Environmen
 
 @contextlib.asynccontextmanager
 async def _build_lock(version: str) -> AsyncIterator[Path]:
-    """Exclude this host's other builds of an image, as each would give its tag another id (P24)."""
+    """Exclude this host's other builds of an image, as each would give its tag another id."""
     scratch, lock = Scratch(None, "builds"), None
     with scratch.locked():
         (scratch.path / version).mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""The server that runs the sandboxes of agent loops, and saves them (specs/adr/0037).
+"""The server that runs the sandboxes of agent loops, and saves them.
 
 Its part of a snapshot has three files:
 
@@ -185,7 +185,7 @@ class TerminalServer(Part[SavedTerminal]):
         await response(scope, receive, send)
 
     def _report_work(self, headers: Mapping[str, str]) -> Response:
-        """Report a command's time so far, without starting, saving or restoring a sandbox (H6)."""
+        """Report a command's time so far, without starting, saving or restoring a sandbox."""
         terminal = self._open.get(headers.get(wire.ROLLOUT, ""))
         took_s = terminal.session.running_s(f"{headers.get(work.HEADER)} ") if terminal else 0.0
         return Response(status_code=204, headers={work.HEADER: work.encode(took_s, took_s)})

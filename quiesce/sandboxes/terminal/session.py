@@ -141,7 +141,7 @@ class TerminalSession:
     async def run_or_restore(
         self, position: int, key: str, call: TerminalCall, idle_s: float = 0.0
     ) -> tuple[LoggedCommand, ExecResult]:
-        """Like `run`, but if the sandbox dies, repeat its unsaved commands in a new one (P32).
+        """Like `run`, but if the sandbox dies, repeat its unsaved commands in a new one.
 
         Raises:
             SandboxCrashed: They destroyed the new sandbox too.

@@ -1,4 +1,4 @@
-"""Saves the idle persistent shell as a script, for sandboxes that save only files (P40).
+"""Saves the idle persistent shell as a script, for sandboxes that save only files.
 
 The shell prints its state with builtins. The script has what differs from a new shell, so the
 variables that the sandbox was given stay out of snapshots. A script is saved only if a trial shell

@@ -1,4 +1,4 @@
-"""What a worker and its supervisor tell each other about the rollouts that execute (L19 to L22).
+"""What a worker and its supervisor tell each other about the rollouts that execute.
 
 The worker writes to shared memory, which the supervisor can read while the worker hangs and after
 it has died. The next worker inherits the supervisor's findings when it is forked.
@@ -31,7 +31,7 @@ LAST_SLOT = 1  # the highest slot that was ever used
 IS_TRYING = 2  # whether suspects are running apart from the other rollouts
 HAS_KILLED_ITSELF = 3  # whether code in the worker has sent it SIGKILL
 HAS_GIVEN_UP = 4  # whether the worker has exited to end the run in `LOOP_SLOT`
-NEEDS_NEW_MEMORY = 5  # whether it has exited so that a group can start over (H42)
+NEEDS_NEW_MEMORY = 5  # whether it has exited so that a group can start over
 HAS_FINISHED_RUN = 6  # whether an agent has returned a result in this worker
 OUT_OF_TIME = 7  # the `key` of the last run that the supervisor has let block beyond its limit
 

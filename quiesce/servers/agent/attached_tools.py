@@ -1,7 +1,7 @@
-"""Lets a restored run continue in its sessions on running servers, if that is safe (H54).
+"""Lets a restored run continue in its sessions on running servers, if that is safe.
 
 Such a server outlives a crash, and may have had calls that the journal lacks. So each call is noted
-on disk before it is sent, as a step with a connection is (H47).
+on disk before it is sent, as a step with a connection is.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class AttachedSessions:
         is_repeat = marks is not None and marks.take_key(entry.number, identity[:16])
         if is_repeat:
             self._repeats.add(entry.number)
-            run.scheduler.clock.is_uncertain = True  # Its server has had the downtime (H51).
+            run.scheduler.clock.is_uncertain = True  # Its server has had the downtime.
         if marks is not None and marks.forbids_new_step and not is_repeat:
             raise run.diverge(f"{entry.server} may have had a call that the journal lacks")
         if entry.server in self._unconfirmed:

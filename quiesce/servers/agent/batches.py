@@ -1,4 +1,4 @@
-"""Tells whether a run without a call in flight may be waiting for another run's batch (W77)."""
+"""Tells whether a run without a call in flight may be waiting for another run's batch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps a restore from making a parallel call look like the retry of a failed one (W88).
+"""Keeps a restore from making a parallel call look like the retry of a failed one.
 
 A restore can change the order of calls. So the order of earlier runs stands, unless one task now
 makes the two calls one after the other.

@@ -4,7 +4,7 @@ This code runs outside the run's context, so the run's clock, timeouts and cance
 affect it. The loop receives each outcome through its scheduler.
 
 A loop receives a stream only once it is complete. Endless streams, which subscribe to a server's
-future messages, are refused (W21).
+future messages, are refused.
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ def response_of(reply: Reply, turn_of: Subtasks | None = None) -> httpx.Response
     return response
 
 
-# -- the timeouts of HTTP clients (H6) -------------------------------------------------------------
+# -- the timeouts of HTTP clients -----------------------------------------------------------------
 
 
 def _take_read_timeout(request: httpx.Request) -> float | None:
@@ -224,7 +224,7 @@ async def _cancel(task: asyncio.Task[Any]) -> None:
 
 
 class UntimedWork(Protocol):
-    """What is done before and after a step's function, on no clock of the run (H50)."""
+    """What is done before and after a step's function, on no clock of the run."""
 
     async def prepare(self) -> None: ...
 
@@ -271,7 +271,7 @@ class OutgoingCalls(CallSender):
 
     @property
     def awaits_suspect(self) -> bool:
-        """Whether the run has yet to repeat a call that may have caused an outage (W93)."""
+        """Whether the run has yet to repeat a call that may have caused an outage."""
         suspicion = self._router.retries.setback_of(self._run.rollout_id).suspicion
         return suspicion is not None and suspicion.is_open
 
@@ -326,7 +326,7 @@ class OutgoingCalls(CallSender):
         task.add_done_callback(partial(self._forget, entry, context.get(SCOPE)), context=Context())
 
     def _forget(self, entry: Entry, scope: Any, task: asyncio.Task[None]) -> None:
-        """Drop a call's completed task, and fail a run that would wait for it in vain (L24)."""
+        """Drop a call's completed task, and fail a run that would wait for it in vain."""
         del self._tasks[entry.number]
         if scope is None or self._run.over:
             return
@@ -399,7 +399,7 @@ class OutgoingCalls(CallSender):
                 self.settle(entry, Failure(WITHDRAWN, ""))
 
     def _judge_cancellation(self, entry: Entry) -> None:
-        """Begin to find out whether the loop has waited in vain because of an outage (W94)."""
+        """Begin to find out whether the loop has waited in vain because of an outage."""
         run = self._run
         judged = self._judged.pop(entry.number, None) or self._unsettled.pop(entry.number, None)
         if judged is None or run.over:
@@ -439,7 +439,7 @@ class OutgoingCalls(CallSender):
         """Rebuild the tool sessions of a run that was forked or sent back to an earlier turn.
 
         This happens after the recorded calls are replayed and before any new call is sent. If it
-        fails, the run is cancelled without having generated any tokens (B3).
+        fails, the run is cancelled without having generated any tokens.
         """
         run = self._run
         assert self._rebuilder is not None
@@ -496,7 +496,7 @@ class OutgoingCalls(CallSender):
         saved = run.plan.journal if run.is_from_log else None
         is_next = saved is not None and entry.number == len(saved.entries) + 1
         if saved and is_next and adds_only_model_call(saved, run.record()):
-            self._note_interruption(entry)  # The lost run has made it without logging it (T5).
+            self._note_interruption(entry)  # The lost run has made it without logging it.
         return not self.journal_log.lacks_only_model_call(run)
 
     async def _write_ahead(self, entry: Entry) -> None:
@@ -532,7 +532,7 @@ class OutgoingCalls(CallSender):
         self._run.scheduler.enqueue_outcome(entry.number, outcome)
 
     async def _until_due(self, entry: Entry) -> None:
-        """Wait until no hold, and no earlier timer or reply, precedes this call's outcome (H6)."""
+        """Wait until no hold, and no earlier timer or reply, precedes this call's outcome."""
         self._clock.call(entry.number).finish()
         await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
         while not self._clock.is_due(entry.number):
@@ -639,7 +639,7 @@ class OutgoingCalls(CallSender):
         return any(key in body for key in keys for body in bodies)
 
     def _has_had_its_chance(self, entry: Entry) -> bool:
-        """Return whether the run must go back before this call, if it is to go back (W88)."""
+        """Return whether the run must go back before this call, if it is to go back."""
         outcomes = self._outcomes_for(self._run.messages.get(entry.number))
         verdicts = [call_errors.verdict_on(outcome) for outcome in outcomes]
         is_futile = verdicts.count(call_errors.SETUP) >= MAX_SETUP_ERRORS
@@ -728,7 +728,7 @@ class OutgoingCalls(CallSender):
     async def _run_again_in_new_session(self, entry: Entry, effect: str = "") -> Refused:
         """Suspend the run, so that its agent makes all its calls to this tool again.
 
-        The reason is the tool's `effect` (H48), or else that the calls have overlapped (W97).
+        The reason is the tool's `effect`, or else that the calls have overlapped (W97).
         """
 
         def without_session(record: Record) -> Record:
@@ -755,7 +755,7 @@ class OutgoingCalls(CallSender):
         call = self._clock.call(entry.number)
         limit_s = _take_read_timeout(request)
         kind: Kind = "judge" if _is_for_model(request) else "tool"
-        # An unsaved session forgets a failed call to a model (W84).
+        # An unsaved session forgets a failed call to a model.
         is_repeatable = kind == "judge" and entry.server in self._router.unsaved
         sending: asyncio.Task[Outcome] | None = None
 
@@ -801,9 +801,9 @@ class OutgoingCalls(CallSender):
         """Call a server that keeps no state, and record the outcome in the journal.
 
         Saves do not wait for the call, because the server may itself be waiting for a paused
-        rollout (H21). The call is neither sent nor recorded during a pause. So if a judge answers
+        rollout. The call is neither sent nor recorded during a pause. So if a judge answers
         several rollouts of a group at once, a snapshot has all of those answers or none. The tool
-        appends them to the log together (F14.11).
+        appends them to the log together.
         """
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         kind: Kind = "judge" if _is_for_model(request) else "tool"
@@ -860,12 +860,12 @@ class OutgoingCalls(CallSender):
         return Reply(reply.status, headers, reply.body)
 
     def _note_wait_in_vain(self, entry: Entry) -> None:
-        """Doubt a stateless call's timeout if a fault may have split a judge's answers (H21)."""
+        """Doubt a stateless call's timeout if a fault may have split a judge's answers."""
         if self._run.group or entry.number in self._retried_in_group:
             self._run.scheduler.clock.is_uncertain = True
 
     async def _other_host_call(self, entry: Entry, request: httpx.Request) -> Outcome:
-        """Have the loop's own client call a model, and record the outcome. No save waits (W79)."""
+        """Have the loop's own client call a model, and record the outcome. No save waits."""
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         call = self._clock.call(entry.number)
 
@@ -917,7 +917,7 @@ class OutgoingCalls(CallSender):
             raise await self._run_again_in_new_session(entry) from None
         except SessionDiverged as diverged:  # go back, so that the loop gets the new response (L5)
             code, number = wire.REVISION_MISMATCH, diverged.entry.number
-            if self._run.journal.is_inherited(number):  # it would no longer be the same fork (B5)
+            if self._run.journal.is_inherited(number):  # it would no longer be the same fork
                 raise self._run.cancel(code, str(diverged)) from None
             raise await self._run.suspend(
                 code, str(diverged), partial(rewound, number=number)
@@ -1013,7 +1013,7 @@ class OutgoingCalls(CallSender):
         return outcome
 
     async def _reproduce_if_suspected(self, entry: Entry, outcome: Outcome) -> None:
-        """Suspend the run if a tool says that this call may have killed its process (L23)."""
+        """Suspend the run if a tool says that this call may have killed its process."""
         message = dict(outcome.headers).get(ends.SUSPECT) if isinstance(outcome, Reply) else None
         can_run_again = not (self._run.journal.forks or entry.server in self._router.irreversible)
         if message and can_run_again and (judged := self._judged.get(entry.number)):
@@ -1024,9 +1024,9 @@ class OutgoingCalls(CallSender):
     async def _send_when_admitted(
         self, entry: Entry, request: httpx.Request, extra_headers: Mapping[str, str]
     ) -> tuple[Outcome, bool]:
-        """Repeat a call, uncharged, while its environment is full (W85).
+        """Repeat a call, uncharged, while its environment is full.
 
-        The server limits the tries, because only it sees whether other rollouts advance (W86).
+        The server limits the tries, because only it sees whether other rollouts advance.
         """
         pause_s = ADMISSION_PAUSE_S / 8
         while True:

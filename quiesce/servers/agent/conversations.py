@@ -1,4 +1,4 @@
-"""Marks the runs between which a turn has crossed, from the content of their calls (W77).
+"""Marks the runs between which a turn has crossed, from the content of their calls.
 
 A turn is identified by its position in the conversation, the message before it, and its text. A
 request that continues a turn which only other runs have received shows that they share a
@@ -118,7 +118,7 @@ class Conversations:
         self._worker = worker
         self._replies: dict[int, tuple[bytes, ...]] = {}  # by the hash of their prompt
         self._received: dict[int, bool] = {}  # by hash, whether the reply is trained on
-        self._texts: dict[int, None] = {}  # hashes; unlike a set, no work for the collector (H20)
+        self._texts: dict[int, None] = {}  # hashes; unlike a set, no work for the collector
         self._long_body = b""
         self._skipped_bytes = 0  # what precedes the last message of that body
         self._skipped_messages = 0

@@ -1,7 +1,7 @@
-"""Runs an episode that quiesce cannot replay, such as one with its own processes, in a loop (W73).
+"""Runs an episode that quiesce cannot replay, such as one with its own processes, in a loop.
 
 The episode runs outside its run, on real clocks, and makes its model calls through the run's
-transport. After a restore it runs again, like any loop with I/O of its own (H26).
+transport. After a restore it runs again, like any loop with I/O of its own.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Holds back a result until it is known whether other runs have used its turns (W77).
+"""Holds back a result until it is known whether other runs have used its turns.
 
 A run that waits for another's reply looks like one at a rate limiter, until it calls the model or
 ends. So a server spends only a limited time on waits that find no such follower.

@@ -1,4 +1,4 @@
-"""Finds out whether a session's app has kept to its caller's read timeout (H6).
+"""Finds out whether a session's app has kept to its caller's read timeout.
 
 The response comes only once the app has returned. Without quiesce, the client would have received
 its pieces earlier, and each would have restarted the timeout.

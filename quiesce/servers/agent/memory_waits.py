@@ -1,4 +1,4 @@
-"""Follows the runs that may wait in memory for a rollout that quiesce has taken away (H41 to H43).
+"""Follows the runs that may wait in memory for a rollout that quiesce has taken away.
 
 A crash takes away the rollouts that had finished, and a pause those that it holds. A run that waits
 first gets the finished ones replayed. If that does not help, it ends without a score. The

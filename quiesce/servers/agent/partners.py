@@ -1,4 +1,4 @@
-"""Replays a finished rollout, only to put back what it had shared in its process's memory (H41).
+"""Replays a finished rollout, only to put back what it had shared in its process's memory.
 
 Such a replay sends nothing and executes no step. It has no result, and no snapshot saves it.
 """

@@ -1,4 +1,4 @@
-"""Marks a run whose prompt quotes a text that only other runs were given, and those runs (W77).
+"""Marks a run whose prompt quotes a text that only other runs were given, and those runs.
 
 This finds a batcher of single prompts, however its followers wait. The leader's prompt quotes a
 follower's task or what that has received, or a follower's prompt quotes the reply to the leader.
@@ -87,7 +87,7 @@ class Quotes:
     def __init__(self, run: LoopRun, index: TextIndex) -> None:
         self._run = run
         self._index = index
-        # Unlike sets and lists, these dicts and tuples give the garbage collector no work (H20).
+        # Unlike sets and lists, these dicts and tuples give the garbage collector no work.
         self._task = dict.fromkeys(_texts_in(run.task, MIN_OWN_CHARS))
         self._replies: dict[str, bool] = {}  # whether another run's quote of it counts
         self._outcomes: tuple[bytes, ...] = ()  # since its last model call

@@ -115,7 +115,7 @@ class SessionRebuilder:
         return outcome
 
     async def align(self, server: str, url: httpx.URL) -> None:
-        """Bring a tool session to the state at which a forked or truncated journal ends (B3).
+        """Bring a tool session to the state at which a forked or truncated journal ends.
 
         Calls are resent from the server's copy of the session if that copy matches the journal, and
         otherwise from an empty session.

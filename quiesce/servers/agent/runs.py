@@ -71,13 +71,13 @@ class LoopRun(ServerRun):
     Attributes:
         replace: If set, it is called when the run diverges, and may replace it with another.
         saved_calls: In a rerun, the calls that it may repeat.
-        messages: The `messages_key` of each call to any model, from the first that failed (W88).
+        messages: The `messages_key` of each call to any model, from the first that failed.
         has_recorded_key: Whether a key that was refused has come from a step or a session.
         unreached: By such a key, why a call failed before it could be recorded.
-        followers: Once its loop has ended, the runs that may have used its turns (W77).
-        judging: The tasks that find out whether its cancelled calls have met an outage (W94).
-        may_leave_replay: Whether a replay that differs may continue as a rerun (H40).
-        root: Where it marks the steps that use connections, unless it executes none (H47).
+        followers: Once its loop has ended, the runs that may have used its turns.
+        judging: The tasks that find out whether its cancelled calls have met an outage.
+        may_leave_replay: Whether a replay that differs may continue as a rerun.
+        root: Where it marks the steps that use connections, unless it executes none.
         group: The name of its group, if that may have shared the memory of an earlier process.
     """
 
@@ -168,7 +168,7 @@ class LoopRun(ServerRun):
 
     @property
     def is_reproduction(self) -> bool:
-        """Whether it only repeats a sample's actions, and so can have no result (W93)."""
+        """Whether it only repeats a sample's actions, and so can have no result."""
         return self.saved_calls is not None and self.saved_calls.has_stood_in
 
     @property
@@ -252,7 +252,7 @@ class LoopRun(ServerRun):
         return not left or any(entry.call or entry.revision is not None for entry in left)
 
     def leave_replay(self) -> bool:
-        """Let a replay continue as a rerun from where it is, and return whether it can (H40).
+        """Let a replay continue as a rerun from where it is, and return whether it can.
 
         A new run would do twice what this one has done to shared memory, and would end the tasks
         with which this one serves others.
@@ -318,7 +318,7 @@ class LoopRun(ServerRun):
         self.open_step_marks()
 
     def note_attached_tool(self, server: str) -> None:
-        """Note that the loop calls a tool whose session outlives a crash (H54)."""
+        """Note that the loop calls a tool whose session outlives a crash."""
         scheduler = self.scheduler
         scheduler.has_attached_tool = True
         # A rerun may give its session the old one's name, as after its task or a random number.
@@ -359,7 +359,7 @@ class LoopRun(ServerRun):
                 journal.note_resumption("repeated_effects", turns)
 
     def note_unconfirmed_sessions(self) -> None:
-        """Mark the sample if a step or tool may have used a session that has since ended (H51)."""
+        """Mark the sample if a step or tool may have used a session that has since ended."""
         if sessions := self.scheduler.unconfirmed_sessions:
             record = self.journal.record()
             first_run = min((e.attempt_index for e in record.entries if e.outcome), default=0)
@@ -369,12 +369,12 @@ class LoopRun(ServerRun):
                 self.note_doubt(wire.UNCERTAIN_SESSION)
 
     def note_doubt(self, mark: str) -> None:
-        """Give the sample a mark such as `uncertain_turns`, unless it has that (W77, H39)."""
+        """Give the sample a mark such as `uncertain_turns`, unless it has that."""
         if all(kind != mark for kind, _ in self.journal.resumptions):
             self.journal.note_resumption(mark)
 
     def note_shared_turn(self) -> None:
-        """Mark the sample now, because a replay may lack the other run of that turn (W77)."""
+        """Mark the sample now, because a replay may lack the other run of that turn."""
         self.note_doubt(wire.UNCERTAIN_TURNS)
         self._mark_dirty()
 

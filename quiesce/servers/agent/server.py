@@ -115,11 +115,10 @@ class AgentSettings(RunSettings):
     Attributes:
         holds_images: Whether rows leave their images to the journal. Only a job's readers are sure
             to fill them in.
-        supervision: Where to publish whose code executes, and what has ended earlier processes
-            (L19, L21).
+        supervision: Where to publish whose code executes, and what has ended earlier processes.
         log: The job's row log, which takes the place of the files of `write_ahead` (F14).
         repeated_tools: The tools whose calls a restore makes again, for the forecast (W80).
-        max_turns: The most turns of a rollout, which are its calls to `trained_models` (O6).
+        max_turns: The most turns of a rollout, which are its calls to `trained_models`.
     """
 
     loop: Loop
@@ -171,7 +170,7 @@ class AgentServerCore(RunServer[LoopRun]):
         models = [router.urls[server] for server in router.services[settings.policy]]
         self._model_users = ModelUsers(self.gate, models, self._drain)
         self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._model_users.drain)
-        self._is_model = router.is_model  # one object for all runs (H20)
+        self._is_model = router.is_model  # one object for all runs
         self._watchdog: Watchdog | None = None
         self._trials: Trials | None = None
         self._followers = FollowerWaits()
@@ -300,7 +299,7 @@ class AgentServerCore(RunServer[LoopRun]):
     def _run_again(
         self, request: wire.RunRequest, run: LoopRun, reason: str, with_steps: bool
     ) -> None:
-        """Replace a run that is about to reach what its lost predecessor has left (H46, H47)."""
+        """Replace a run that is about to reach what its lost predecessor has left."""
         if run.over:
             return
         log.info("%s runs again, because it %s", run.rollout_id, reason)
@@ -323,7 +322,7 @@ class AgentServerCore(RunServer[LoopRun]):
         return self._launch(successor)
 
     def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
-        """Restart a run that has sent nothing from the last call that matched its journal (B2)."""
+        """Restart a run that has sent nothing from the last call that matched its journal."""
         journal = run.journal
         run.scheduler.save_reads()
         successor = self._take_over(request, run, run.plan.going_back(journal))
@@ -475,7 +474,7 @@ class AgentServerCore(RunServer[LoopRun]):
             return PartnerTransport(run, gate, router)
         return JournalTransport(run, gate, router)
 
-    # -- rollouts that wait for each other (H41, H42) --------------------------------------------
+    # -- rollouts that wait for each other --------------------------------------------------------
 
     async def _admit(self, request: wire.RunRequest) -> None:
         if self._restarting is not None:
@@ -606,7 +605,7 @@ class AgentServerCore(RunServer[LoopRun]):
     # -- holds and saves -------------------------------------------------------------------------
 
     async def _stop_clocks(self, _: wire.Control) -> wire.Report:
-        """Accept the message, which has nothing to do because every hold stops the clocks (H6)."""
+        """Accept the message, which has nothing to do because every hold stops the clocks."""
         return self.gate.status()
 
     def begin(self) -> None:
@@ -685,7 +684,7 @@ class AgentServer(AgentServerCore):
             requests, as a loop that cannot be replayed always does. A `Job` turns this on.
         replay_effects: Replay a loop that runs blocking commands or creates files, with its old ids
             and times, instead of running it again. It then finds whatever it named after those.
-        allow_uncaptured: Keep the result of a rollout whose tokens may lack a model call (W77).
+        allow_uncaptured: Keep the result of a rollout whose tokens may lack a model call.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Names a run's stateless calls, so that their tool finds what it has logged of them (F14.11)."""
+"""Names a run's stateless calls, so that their tool finds what it has logged of them."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ from quiesce.storage.journal.saved_calls import is_user_step
 from quiesce.storage.journal.unrecorded import STEP_FILES
 from quiesce.util.reply import Reply
 
-# -- former addresses (W38) ------------------------------------------------------------------------
+# -- former addresses -----------------------------------------------------------------------------
 
 
 class AddressResolver:
@@ -142,7 +142,7 @@ def _mentions_address(entry: Entry, netloc: bytes) -> bool:
     return netloc in reply.body or any(netloc.decode() in value for _, value in reply.headers)
 
 
-# -- cookies for `http://NAME` (W55) ---------------------------------------------------------------
+# -- cookies for `http://NAME` --------------------------------------------------------------------
 
 
 def _rewrite_cookies(reply: Reply, base: httpx.URL) -> Reply:
@@ -225,7 +225,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self.calls.close()
 
     def repeat_shared_calls(self) -> None:
-        """Let the tasks that serve other runs continue, now that this one has finished (H31)."""
+        """Let the tasks that serve other runs continue, now that this one has finished."""
         for number in self._shared_calls:
             self._run.scheduler.enqueue_outcome(number, _RunFinished())
 
@@ -234,7 +234,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return self._addresses.find(url) is not None or other_hosts.is_model_route(url)
 
     def is_other_host(self, url: httpx.URL) -> bool:
-        """Return whether the URL belongs to a model that is no configured service (W79)."""
+        """Return whether the URL belongs to a model that is no configured service."""
         return self._addresses.find(url) is None and other_hosts.is_model_route(url)
 
     def has_server_at(self, origin: httpx.URL) -> bool:
@@ -284,7 +284,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             return await asyncio.wrap_future(submit_to_loop(self._handle_or_unwind(request), loop))
 
     async def _handle_or_unwind(self, request: httpx.Request) -> httpx.Response:
-        """Handle a request, but unwind a thread whose run is over (H31)."""
+        """Handle a request, but unwind a thread whose run is over."""
         scheduler = self._run.scheduler
         if self.turn_limit and self.turn_limit.is_ignored and self._run.over:
             await self.turn_limit.stop_caller()
@@ -367,7 +367,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return response_of(outcome, self._run.scheduler.subtasks if is_turn else None)
 
     def _note_received(self, entry: Entry, body: bytes, outcome: Reply | Failure) -> None:
-        """Record what shows later whether the agent has overcome a model's failure (W88)."""
+        """Record what shows later whether the agent has overcome a model's failure."""
         run = self._run
         is_answered = outcome.good and not verdict_on(outcome)
         if not is_answered or run.messages or run.unreached:
@@ -426,12 +426,12 @@ class JournalTransport(httpx.AsyncBaseTransport):
         journal = self._run.journal
         expected = journal.entry(journal.issued + 1).digest if journal.unreplayed else ""
         digest = self._digests.digest(body, expected)
-        # For a new score, a judge at another address is another judge (B8).
+        # For a new score, a judge at another address is another judge.
         may_have_moved = journal.unreplayed and self._run.plan.cause != "rescored"
         if may_have_moved and other_hosts.SENDER in request.extensions:
             server = other_hosts.saved_server(journal, server, request.method, path, digest)
         saved_calls = self._run.saved_calls
-        # A difference would discard turns, whose tokens the withheld result needs (W93).
+        # A difference would discard turns, whose tokens the withheld result needs.
         if model and saved_calls and (self.calls.awaits_suspect or saved_calls.has_stood_in):
             digest = saved_calls.stand_in(server, path, digest)
         kind = server, request.method, path, digest
@@ -464,7 +464,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return entry
 
     def _inputs_of_tool_call(self, server: str, request: httpx.Request, body: bytes) -> str:
-        """Return what a rerun must share with this call, besides its body, to skip it (H26)."""
+        """Return what a rerun must share with this call, besides its body, to skip it."""
         scheduler = self._run.scheduler
         headers = request.headers.raw
         texts = chain((request.url.raw_path, body), (value for _, value in headers))

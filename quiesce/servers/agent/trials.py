@@ -1,4 +1,4 @@
-"""Runs apart the rollouts that may have killed the last worker, and ends the culprits (L21)."""
+"""Runs apart the rollouts that may have killed the last worker, and ends the culprits."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Trials:
         self._trying: asyncio.Task[None] | None = None
 
     def is_excused(self, request: wire.RunRequest) -> bool:
-        """Return whether this rollout's recovery is left out of the limit on recoveries (L22)."""
+        """Return whether this rollout's recovery is left out of the limit on recoveries."""
         counted = self._findings.counted
         return counted is not None and _history_in(request) not in counted
 
@@ -57,7 +57,7 @@ class Trials:
         return any(history.rollout_id == rollout_id for history in histories)
 
     async def fetch_images(self, request: wire.RunRequest, router: ServiceRouter) -> None:
-        """Get a culprit's images from its policy server, since its journal's end is lost (T4)."""
+        """Get a culprit's images from its policy server, since its journal's end is lost."""
         if _history_in(request) not in self._culprits or router.policy not in router.services:
             return
         name = request.rollout_id

@@ -1,4 +1,4 @@
-"""Limits the turns of an agent loop (O6)."""
+"""Limits the turns of an agent loop."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class TurnLimit:
                 self._turns -= 1
 
     async def refuse(self) -> Reply:
-        """Return the reply to a call beyond the limit, as a program's gateway does (P16)."""
+        """Return the reply to a call beyond the limit, as a program's gateway does."""
         self._refusals += 1
         if self.is_ignored:
             await self.stop_caller()
@@ -105,7 +105,7 @@ class TurnLimit:
         return Reply(httpx.codes.FORBIDDEN.value, (("content-type", "application/json"),), body)
 
     async def stop_caller(self) -> NoReturn:
-        """Cancel the caller and the agent. If they keep catching that, restart the worker (L19)."""
+        """Cancel the caller and the agent. If they keep catching that, restart the worker."""
         caller = JOB.get() or asyncio.current_task()
         self._cancels[caller] += 1
         is_futile = self._cancels[caller] > MAX_CANCELS or self._cancels.total() > MAX_ALL_CANCELS

@@ -1,4 +1,4 @@
-"""Publishes what a worker executes, and ends runs that outlast their time limits (L19)."""
+"""Publishes what a worker executes, and ends runs that outlast their time limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Withholds a result that an outage or a broken set-up has shaped, and goes back to its call (W88).
+"""Withholds a result that an outage or a broken set-up has shaped, and goes back to its call.
 
 An agent sees such an error first, because it may have a fallback or renew its token.
 """
@@ -87,7 +87,7 @@ def obstacle_before(
     obstacle = outages.tool_obstacle(record, run.messages)
     if obstacle is None or (failed := obstacle.entry) is None:
         return None
-    if failed.abandoned or not _has_met_outage(failed):  # The former may still be judged (W94).
+    if failed.abandoned or not _has_met_outage(failed):  # The former may still be judged.
         return None
     if request == _request_of(failed):  # It may overcome the outage.
         return None
@@ -96,7 +96,8 @@ def obstacle_before(
         return None
     calls = record.entries
     answered = {_request_of(call) for call in calls if call.outcome and call.outcome.good}
-    # A turn that was sampled for an outage is not worth a wait, which would also delay W84.
+    # A turn that was sampled for an outage is not worth a wait, which would also delay
+    # finding out that the tool's error belongs to the task.
     follows_outage = any(
         _has_met_outage(call) and _request_of(call) not in answered
         for call in calls
@@ -169,7 +170,7 @@ async def withhold(
     return await suspend(wire.WITHHELD, message)
 
 
-# -- a call that may have caused the outage (W93) --------------------------------------------------
+# -- a call that may have caused the outage -------------------------------------------------------
 
 
 def _suspicion(run: LoopRun, suspect: retries.Tries, ending: Ending) -> retries.Suspicion | None:
@@ -254,7 +255,7 @@ def _before(run: LoopRun, router: ServiceRouter, failed: Entry | None, record: R
         has_failed = call_errors.verdict_on(entry.outcome) in call_errors.NOT_THE_SAMPLES
         return has_failed or (has_effects and _may_have_effect(run, router, entry))
 
-    # The agent runs again, and gets its saved replies while its requests are equal (H26).
+    # The agent runs again, and gets its saved replies while its requests are equal.
     entries = tuple(as_unused(entry) if is_made_again(entry) else entry for entry in record.entries)
     reason = NEW_SESSIONS if has_effects else Unrecorded(EVENT, "has met an outage")
     return evolve(
@@ -276,5 +277,5 @@ def _may_have_effect(run: LoopRun, router: ServiceRouter, entry: Entry) -> bool:
 
 
 def _can_wait(router: ServiceRouter, entry: Entry) -> bool:
-    """Return whether a call to a model can be repeated, unlike one in a saved session (W84)."""
+    """Return whether a call to a model can be repeated, unlike one in a saved session."""
     return entry.revision is None or entry.server in router.unsaved

@@ -1,4 +1,4 @@
-"""Measures for how long a blocking codec stalls the calls of its tool (H45)."""
+"""Measures for how long a blocking codec stalls the calls of its tool."""
 
 from __future__ import annotations
 

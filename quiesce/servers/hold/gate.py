@@ -480,7 +480,7 @@ class ServerGate:
             self._adopt(fence)
         elif current is None or fence > current:
             if name == "prepare" and self.phase == hold.CLOSING:
-                # It was held ahead of this save, and its rollouts might block it again (L18).
+                # It was held ahead of this save, and its rollouts might block it again.
                 self._reopen(hold.NEWER, wakes=False)
             self._adopt(fence)
         elif fence < current:

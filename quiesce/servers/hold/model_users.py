@@ -107,7 +107,7 @@ class ToolWork:
         self._held_s = (0.0, 0.0)  # from when until when an update last delayed it
 
     def worked_s(self) -> float:
-        """Return its time so far, without that for which an update has held it (H6)."""
+        """Return its time so far, without that for which an update has held it."""
         return self._watch.read_s()
 
     def note_wake_up(self) -> None:

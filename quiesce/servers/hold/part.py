@@ -162,7 +162,7 @@ class Part(Protocol[T]):
         """
 
     def share(self, file: str, restored: Mapping[str, T]) -> Mapping[str, Any]:  # noqa: ARG002
-        """Let the next snapshot reuse the unchanged records of a file that was restored (F8.7).
+        """Let the next snapshot reuse the unchanged records of a file that was restored.
 
         `file` is the name of the snapshot file, and `restored` is the loaded state by rollout id.
 

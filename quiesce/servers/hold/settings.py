@@ -16,7 +16,7 @@ class ServerSettings:
         root: The snapshot root.
         token: The bearer token of the control routes.
         has_private_root: Whether the trainer cannot see `root`, so that files are copied to it.
-        saves_often: Let snapshots share even small records, so a save writes only changes (F8.9).
+        saves_often: Let snapshots share even small records, so a save writes only changes.
     """
 
     name: str

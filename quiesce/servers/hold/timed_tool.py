@@ -1,4 +1,4 @@
-"""Reports for how long a job's tool has worked on each call, without quiesce's delays (H6)."""
+"""Reports for how long a job's tool has worked on each call, without quiesce's delays."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ class TimedTool:
         """Return whether a long call ends together with a much shorter one of its group.
 
         That is how a judge of whole groups answers. It may have waited for a rollout that was held,
-        so its time in holds is not reported as work (H21).
+        so its time in holds is not reported as work.
         """
         ended_s = now_s()
         group = wire.group_of(rollout_id)
@@ -214,7 +214,7 @@ class _TimedCall:
         return self._report(self._stalled_s() + held_s)
 
     def _report(self, left_out_s: float, *, untimed_s: float | None = None) -> str:
-        """Report the call's time less `left_out_s`, which by default may have been work (H39)."""
+        """Report the call's time less `left_out_s`, which by default may have been work."""
         took_s = self._worked_s()
         silent_s = max(self._silent_s, took_s - self._sent_s)
         untimed_s = min(took_s, left_out_s if untimed_s is None else untimed_s)

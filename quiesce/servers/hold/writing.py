@@ -107,7 +107,7 @@ class Writer:
         return False
 
     def continue_from(self, files: Mapping[str, SavedLines], activated: Mapping[str, Any]) -> None:
-        """Let the next snapshot reuse unchanged records of the one that was restored (F8.7).
+        """Let the next snapshot reuse unchanged records of the one that was restored.
 
         `files` says where each file's records are, and `activated` is the restored state by
         rollout.

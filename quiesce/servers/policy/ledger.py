@@ -1,4 +1,4 @@
-"""The ledger, in which a policy server records each rollout's model calls (specs/wire.md)."""
+"""The ledger, in which a policy server records each rollout's model calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds out which logprobs a model server reports, and how it samples by default (W91)."""
+"""Finds out which logprobs a model server reports, and how it samples by default."""
 
 from __future__ import annotations
 

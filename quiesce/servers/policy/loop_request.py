@@ -86,7 +86,7 @@ class LoopRequest:
         prompt_ids: The token ids in the request, if any.
         image_columns: The columns of its capture row that describe images.
         model: The model that the agent named, before any override.
-        is_trained: Whether the job trains that model. If not, the request is sent unchanged (W78).
+        is_trained: Whether the job trains that model. If not, the request is sent unchanged.
         omitted_images: The new images that its row leaves to the journal, by id.
         sampling: The sampling parameters that it sets, whether or not their values are numbers.
         renamed: The names by which those were written and read.

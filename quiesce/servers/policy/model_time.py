@@ -1,4 +1,4 @@
-"""Measures how long the model works on each call, which is all that its rollout is charged (H6)."""
+"""Measures how long the model works on each call, which is all that its rollout is charged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Chooses the model server for each rollout of a policy server (G6)."""
+"""Chooses the model server for each rollout of a policy server."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class ModelReplicas:
     """A policy server's model servers, which are identified by their positions.
 
     A server that restarts loads its weights from disk, and only a failed request reveals that. So
-    the weights of a server are known only while it is in use and does not fail (G13).
+    the weights of a server are known only while it is in use and does not fail.
 
     Args:
         upstreams: Its own model server, and then those to use while that one is lost.
@@ -68,7 +68,7 @@ class ModelReplicas:
         return replica in self._watched and replica not in self._lost
 
     def record_report(self, replica: int, *, agrees: bool) -> None:
-        """Record whether the version that a server has just reported is the trainer's (G15)."""
+        """Record whether the version that a server has just reported is the trainer's."""
         if agrees:
             self._disagreeing.discard(replica)
         else:

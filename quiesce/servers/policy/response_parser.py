@@ -68,7 +68,7 @@ class ModelReply:
 
     @property
     def is_unparsable(self) -> bool:
-        """Whether it is known to be an error that the sampled text caused (G17)."""
+        """Whether it is known to be an error that the sampled text caused."""
         return self.error is not None and bool(_OF_OUTPUT.search(self.error))
 
     @property
@@ -164,7 +164,7 @@ async def read(
 
 
 async def _read_body(response: httpx.Response) -> bytes:
-    """Read a body that is not passed on. Each piece restarts the agent's read timeout (H6)."""
+    """Read a body that is not passed on. Each piece restarts the agent's read timeout."""
     if has_whole_body(response):
         return await read_content(response)
     pieces = []

@@ -1,4 +1,4 @@
-"""Decides with which parameters a call is sampled, and records them in its row (W90, W91)."""
+"""Decides with which parameters a call is sampled, and records them in its row."""
 
 from __future__ import annotations
 

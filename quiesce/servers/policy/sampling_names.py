@@ -1,4 +1,4 @@
-"""What one model server calls each sampling parameter, and which ones it lacks (W90)."""
+"""What one model server calls each sampling parameter, and which ones it lacks."""
 
 from __future__ import annotations
 

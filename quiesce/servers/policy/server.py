@@ -270,7 +270,7 @@ class PolicyServerCore(Part[CallLedger]):
         await response(scope, receive, send)
 
     async def _serve_other_call(self, request: Request) -> Response:
-        """Forward a request to a model server without recording it or capturing tokens (G6)."""
+        """Forward a request to a model server without recording it or capturing tokens."""
         body, upstreams = await read_body(request, limits.CALL_BYTES), self._replicas.upstreams
         can_move = suits_any_replica(request.scope)
         moves_left = len(upstreams) - 1 if can_move else 0
@@ -292,7 +292,7 @@ class PolicyServerCore(Part[CallLedger]):
                 moves_left -= 1
 
     async def _like_a_turn(self, request: Request, body: bytes, upstream: Upstream) -> bytes:
-        """Return a probe's body with the sampling and the model name that a turn gets (W82)."""
+        """Return a probe's body with the sampling and the model name that a turn gets."""
         sampling = self._sampler.parameters_for(request.headers)
         reading = partial(
             read_request,
@@ -365,7 +365,7 @@ class PolicyServerCore(Part[CallLedger]):
         return _StreamedResponse(call.stream, _with_row(head, call), pieces)
 
     async def _report_work(self, request: Request) -> Response:
-        """Report how long the model has worked on a call, before a time limit ends it (H6)."""
+        """Report how long the model has worked on a call, before a time limit ends it."""
         ledger = self._ledgers.entries.get(request.headers.get(wire.ROLLOUT, ""))
         number = call_in(request.headers, work_reports.HEADER)
         call = ledger.calls.get(number) if ledger and number else None
@@ -662,7 +662,7 @@ class PolicyServerCore(Part[CallLedger]):
         evaluating = self.gate.is_held_by(caller.during_pause)
 
         def before_send() -> None:
-            """Have the caller resend, rather than retry during or after an update (U10)."""
+            """Have the caller resend, rather than retry during or after an update."""
             updating = gate.drained and gate.weights is not None and gate.weights.paused
             if updating or self._updates.current() != version:
                 raise Refused(wire.PARKED, "the weights are being updated: send the call again")
@@ -738,7 +738,7 @@ class PolicyServerCore(Part[CallLedger]):
             attempt.note_interruption()
             raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
         if attempt.faults and self._generator.is_on and model_reply.lacks_token_ids:
-            attempt.note_interruption()  # A fault must not cost the call its tokens (G1).
+            attempt.note_interruption()  # A fault must not cost the call its tokens.
             why = f"{attempt.upstream.name} failed at {attempt.faults[-1]}"
             raise Refused(wire.GENERATION_FAILED, why)
         return model_reply
@@ -786,7 +786,7 @@ class PolicyServerCore(Part[CallLedger]):
         return self.gate.status()
 
     async def _abort_generations(self, message: wire.Control) -> wire.Report:
-        """Close the requests of all generations, which makes model servers abort them (G7)."""
+        """Close the requests of all generations, which makes model servers abort them."""
         self._freezer.check_held(message, "abort the generations")
         for call in self._in_flight:
             if call.last_version is None:

@@ -1,4 +1,4 @@
-"""Lets the workers of a job take turns with calls that may bring a server down (W82)."""
+"""Lets the workers of a job take turns with calls that may bring a server down."""
 
 from __future__ import annotations
 

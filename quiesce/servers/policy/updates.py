@@ -44,7 +44,7 @@ THAW_EVERY_S = 1.0
 
 
 class Updates:
-    """Tracks which version of the weights one policy server's model servers have (U8 to U11).
+    """Tracks which version of the weights one policy server's model servers have.
 
     Attributes:
         version: The version that the model servers have, or UNKNOWN_VERSION.
@@ -117,7 +117,7 @@ class Updates:
     # -- requests ------------------------------------------------------------------------------
 
     def versioned_fields(self) -> dict[str, str]:
-        """Return the configured request fields, with the weight version filled in (U10).
+        """Return the configured request fields, with the weight version filled in.
 
         An example is {"model": "policy-7"}. Raises Refused if the version is unknown.
         """
@@ -234,7 +234,7 @@ class Freezer:
         self.frozen = False
 
     def mark_used(self, replica: ModelServer) -> None:
-        """Include a replica in later pauses, because rollouts have moved to it (G6)."""
+        """Include a replica in later pauses, because rollouts have moved to it."""
         if replica in self._replicas:
             self._used_replicas.append(replica)
 

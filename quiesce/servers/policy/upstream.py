@@ -2,7 +2,7 @@
 
 Requests of agent loops get capture fields added, which make the model server return token ids and
 logprobs, and their replies have the extra data stripped. If the server rejects such a field, fewer
-are sent (W12). A level is an index into an API's sets of capture fields. Level 0 adds the most.
+are sent. A level is an index into an API's sets of capture fields. Level 0 adds the most.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ def _names_a_field(error: str, sent: ModelRequest) -> bool:
 async def is_refused_again(probe: Probe, body: bytes, refusal: ModelReply) -> bool:
     """Return False if a request with the same fields and other text succeeds.
 
-    An error that names one of those fields may then be quoting the sample (G17). A busy server
+    An error that names one of those fields may then be quoting the sample. A busy server
     says nothing about them, so it is probed again.
     """
     similar = similar_request(body, refusal.error or "") or without_effects(body)
@@ -340,8 +340,8 @@ class Upstream:
     ) -> ModelReply:
         """Send a model call with added fields that ask for token ids and logprobs.
 
-        If the server rejects fields that it has never accepted, fewer are added, and finally none
-        (W12). Raises Refused(upstream_unreachable).
+        If the server rejects fields that it has never accepted, fewer are added, and finally none.
+        Raises Refused(upstream_unreachable).
 
         Args:
             own: The agent loop's request.
@@ -386,7 +386,7 @@ class Upstream:
     async def _is_due_to_fields(
         self, request: Request, own: LoopRequest, sent: ModelRequest, model_reply: ModelReply
     ) -> bool:
-        """Return whether the added fields have caused an error, and not the sample (G17).
+        """Return whether the added fields have caused an error, and not the sample.
 
         If the error names one, a probe with them must fail too. Otherwise a greeting must get it
         each time with them, and never without.
@@ -505,7 +505,7 @@ async def _reporting_loss(
     on_lost: Callable[[], None],
     new_connection: bool,
 ) -> ModelReply:
-    """Make one try, and call `on_lost` if it fails after the model may have begun (T5)."""
+    """Make one try, and call `on_lost` if it fails after the model may have begun."""
     try:
         model_reply = await send(new_connection)
     except _LOST:

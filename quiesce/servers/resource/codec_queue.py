@@ -1,4 +1,4 @@
-"""Runs the methods of an async codec in the background, side by side across sessions (H44)."""
+"""Runs the methods of an async codec in the background, side by side across sessions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps a replayed tool from doing again what its session has done outside its process (H48)."""
+"""Keeps a replayed tool from doing again what its session has done outside its process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Logs what a stateless tool answers to the calls of a group that overlap (F14.11).
+"""Logs what a stateless tool answers to the calls of a group that overlap.
 
 Such a tool may be a judge that answers several members together. If a crash kept only some of its
 answers, the other members would call it without their partners. Each member logs its own journal,

@@ -1,4 +1,4 @@
-"""Keeps the state of an MCP tool's question in the rollout's session (W72).
+"""Keeps the state of an MCP tool's question in the rollout's session.
 
 From protocol 2026-07-28 on, a tool asks its client by returning the question with a `requestState`,
 which the client sends back with the answer. The Python SDK seals that state with a key of its

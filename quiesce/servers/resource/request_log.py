@@ -3,7 +3,7 @@
 This works for an app whose state depends only on its requests, such as a simulator, a game or a
 protocol handshake. While it handles a logged request, the app sees the session's own clock and
 random numbers, as an agent loop does. So the ids, seeds and times that it draws are the same in a
-replay. Each response is compared with the original (specs/adr/0018).
+replay. Each response is compared with the original.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ NOT_ADMITTED = "x-quiesce-not-admitted"
 
 
 class NotAdmitted(Refused):
-    """The app has no room for the session. The request is neither logged nor replayed (W85)."""
+    """The app has no room for the session. The request is neither logged nor replayed."""
 
 
 class RequestLogDiverged(Exception):
@@ -340,7 +340,7 @@ def _scope(present: Mapping[str, Any], request: LoggedRequest) -> dict[str, Any]
 
 
 def _is_as_before(reply: Reply, present: Mapping[str, Any], request: LoggedRequest) -> bool:
-    """Return whether a replayed request got the same response as it did originally (W38).
+    """Return whether a replayed request got the same response as it did originally.
 
     The app may have moved, so its own address in the body may differ. `present`, the ASGI scope of
     the incoming call, gives the new address.

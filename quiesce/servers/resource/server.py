@@ -128,9 +128,9 @@ class ResourceSettings(ServerSettings):
     """The arguments of `ResourceServer`, and the settings that only a job chooses.
 
     Attributes:
-        agents_rerun: Whether a restored agent sends all its calls again, to a new session (H26).
-        attaches: Whether a session keeps its name in the app after a restore (H54).
-        watches_effects: Whether a replayed session is replaced before it repeats an effect (H48).
+        agents_rerun: Whether a restored agent sends all its calls again, to a new session.
+        attaches: Whether a session keeps its name in the app after a restore.
+        watches_effects: Whether a replayed session is replaced before it repeats an effect.
         clock: With "real", the clocks of replayed sessions count the downtime.
         models: The URLs of the model. The app's own calls to them stay out of weight updates (U6).
         reports_work: With `models`, whether responses say how long the app has worked on them.
@@ -340,7 +340,7 @@ class ResourceServerCore(Part[ResourceSession]):
         is_stream = False
 
         async def send_when_logged(message: Any) -> None:
-            # The caller may be a step or a tool, whose result the agent then logs (F14.9).
+            # The caller may be a step or a tool, whose result the agent then logs.
             nonlocal is_stream
             is_stream |= message["type"] == "websocket.send" or bool(message.get("more_body"))
             if session_log is not None and (is_stream or message["type"] == "http.response.start"):
@@ -676,7 +676,7 @@ class ResourceServerCore(Part[ResourceSession]):
 
     @contextlib.contextmanager
     def _replacing_after_effect(self, rollout_id: str, session: ResourceSession) -> Iterator[None]:
-        """Replace a session whose calls the block could not repeat (H48)."""
+        """Replace a session whose calls the block could not repeat."""
         try:
             yield
         finally:
@@ -711,7 +711,7 @@ class ResourceServerCore(Part[ResourceSession]):
     async def _wait_for_codec(
         self, rollout_id: str, session: ResourceSession, request: ToolRequest
     ) -> bool:
-        """Wait for an async codec. If it has failed, empty the session and return False (H44)."""
+        """Wait for an async codec. If it has failed, empty the session and return False."""
         if (queue := self._queue) is None:
             return True
         if rollout_id in queue.pending and recovery.MAY_DEFER in request.headers:
@@ -792,7 +792,7 @@ class ResourceServerCore(Part[ResourceSession]):
     def _rewind(
         self, rollout_id: str, session: ResourceSession, limit: int, *, branch: bool
     ) -> Response:
-        """Set a tool session back to a state with at most `limit` changes (L5, B3).
+        """Set a tool session back to a state with at most `limit` changes (L5).
 
         The response gives the number of changes kept, so that the caller can resend the later
         calls. `branch` marks a fork or a truncated journal, which is rewound at once. A crash
@@ -931,7 +931,7 @@ class ResourceServerCore(Part[ResourceSession]):
         if not succeeded and ends.HEADER in dict(reply.headers):
             session.uncertain = True
         elif self._settings.agents_rerun and _is_model_error(scope["path"], body, reply):
-            # It has changed nothing, and the agent server may send the call again (W84).
+            # It has changed nothing, and the agent server may send the call again.
             return _with_state_of(session, reply)
         if self._settings.attaches:
             name = recovery.SESSION, self._name_in_app(rollout_id, session)
@@ -993,7 +993,7 @@ class ResourceServerCore(Part[ResourceSession]):
                 timer.cancel()
 
     def _limit_orphaned_call(self, rollout_id: str, incarnation: int) -> asyncio.TimerHandle | None:
-        """Keep an ended rollout's call from holding its session, or all saves, forever (H33)."""
+        """Keep an ended rollout's call from holding its session, or all saves, forever."""
         call = self._calls.in_flight.get(rollout_id)
         session = self._sessions.entries.get(rollout_id)
         if call is None or session is None or session.run.incarnation > incarnation:
@@ -1020,7 +1020,7 @@ class ResourceServerCore(Part[ResourceSession]):
         return [name for name, session in sessions if session.run.incarnation <= incarnation]
 
     def _check_forkable(self) -> None:
-        """Raise Refused(not_forkable) unless sessions can be forked safely (B4).
+        """Raise Refused(not_forkable) unless sessions can be forked safely.
 
         A fork repeats its parent's requests, including any session id in them. The app must
         therefore find sessions by the rollout header alone, or the fork would change its parent's
@@ -1053,7 +1053,7 @@ class ResourceServerCore(Part[ResourceSession]):
         return branching.Copy()
 
     async def _offer(self, message: branching.Offer) -> wire.Report:
-        """Store the copy of a parent's session, from which a fork's session is built (B4)."""
+        """Store the copy of a parent's session, from which a fork's session is built."""
         self._check_forkable()
         if message.session is not None:
             own = message.session | {"rollout_id": message.rollout_id, "lineage": message.lineage}

@@ -84,7 +84,7 @@ class SessionLog:
             self.note_change(rollout_id, session)
 
     async def write_all(self) -> None:
-        """Return once the log has every session as it is now, or says that it may not (F14.9)."""
+        """Return once the log has every session as it is now, or says that it may not."""
         await self._commit_all(())
 
     async def write_doubts(self) -> None:

@@ -145,7 +145,7 @@ class ResourceSession:
 
     @property
     def last_name(self) -> str:
-        """The name under which the app has had the last call, if the tool attaches (H54)."""
+        """The name under which the app has had the last call, if the tool attaches."""
         *_, last = self.answers.values()
         return dict(last.reply.headers)[recovery.SESSION]
 
@@ -216,7 +216,7 @@ class SessionsPart(ExportCache):
 
     Args:
         shared: Whether sessions share their state, so that none can be left out.
-        agents_rerun: Whether a restored agent sends all its calls again, to a new session (H26).
+        agents_rerun: Whether a restored agent sends all its calls again, to a new session.
         queue: What `codec` wraps, if the app's codec is async.
 
     Attributes:
@@ -320,7 +320,7 @@ class SessionsPart(ExportCache):
             session.queued_version = session.exported.version
 
     def export_in_background(self, name: str, session: ResourceSession) -> None:
-        """Have an async codec export a changed session, for at most half of the time (H44)."""
+        """Have an async codec export a changed session, for at most half of the time."""
         if self._queue is None or self._sessions.entries.get(name) is not session:
             return
         is_at_rest = not (session.pinned or session.uncertain or name in self._queue.pending)

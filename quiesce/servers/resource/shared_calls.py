@@ -48,7 +48,7 @@ class SharedCalls:
         self._orphaned.update(key for key, (name, _) in self._running.items() if name == caller)
 
     def skip_hung_orphans(self) -> None:
-        """Stop waiting for calls that are both orphaned and overdue (H33)."""
+        """Stop waiting for calls that are both orphaned and overdue."""
         for key in self._orphaned & self._running.keys():
             caller, began_s = self._running[key]
             if now_s() - began_s > self._limit_s:

@@ -1,4 +1,4 @@
-"""Serves an app's WebSockets to rollouts, as HTTP calls that a request log can replay (W70)."""
+"""Serves an app's WebSockets to rollouts, as HTTP calls that a request log can replay."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ class WebSocketBridge:
         operation: SocketOperation,
         exchange: SocketExchange,
     ) -> Response:
-        """Respond with the exchange, or with an outage if the app has lost the session (W87)."""
+        """Respond with the exchange, or with an outage if the app has lost the session."""
         closure = exchange.closure or Closure()
         code, words = _error_in(exchange)
         is_lost = code == "SESSION_ERROR"
@@ -214,7 +214,7 @@ class WebSocketBridge:
         return Response(msgspec.json.encode(exchange), media_type=calls.CONTENT_TYPE)
 
     def _refuse(self, rollout_id: str, exchange: SocketExchange, words: str) -> Response:
-        """Tell the rollout to try later, or that the app needs a repair (W86)."""
+        """Tell the rollout to try later, or that the app needs a repair."""
         self._refusals[rollout_id] += 1
         tries = self._refusals[rollout_id]
         is_broken = (
@@ -232,7 +232,7 @@ class WebSocketBridge:
         return Response(words, 503, {NOT_ADMITTED: wire.NO_CAPACITY})
 
     def _report_error(self, rollout_id: str, words: str) -> None:
-        """Log an error that the agent's own action may have caused, like a tool's 500 (W87)."""
+        """Log an error that the agent's own action may have caused, like a tool's 500."""
         if is_replaying():
             return
         self._errors += 1

@@ -1,4 +1,4 @@
-"""Reads the error in the outcome of one call, and names the verdicts on it (W81, W83)."""
+"""Reads the error in the outcome of one call, and names the verdicts on it (W83)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Kind = Literal["policy", "judge", "query", "tool"]
 
 SHOWN_CHARS = 300
 Position = tuple[int, str, int | str | None]  # a lineage, a server, and a revision or a digest
-CANCELLED = Failure("Cancelled", "The agent has stopped waiting.")  # No agent receives it (W94).
+CANCELLED = Failure("Cancelled", "The agent has stopped waiting.")  # No agent receives it.
 
 # This header says whose fault an error is. It is journaled with the reply (W83).
 VERDICT = "x-quiesce-verdict"
@@ -63,7 +63,7 @@ class OutgoingCall:
         position: Identifies it among its rollout's calls, even in a later run.
         number: Its number in the journal, or 0.
         session_used_s: When its session last answered this run with a success, if it is unsaved.
-        can_go_back: Whether its run can return to it after the agent has seen its error (W88).
+        can_go_back: Whether its run can return to it after the agent has seen its error.
         risks_turns: Returns whether its run might have to run again for that.
         send: Sends it once.
         probe: Returns the status of a request outside the rollout. A model gets the given body,
@@ -149,7 +149,7 @@ class CallError:
 
     @property
     def may_quote_sample(self) -> bool:
-        """Whether it blames the server only in words that may be a sample's (W81)."""
+        """Whether it blames the server only in words that may be a sample's."""
         blames_server = self.meaning in (blame.TRY_LATER, blame.SETUP)
         if self.is_unreachable or not blames_server or self.status not in _AFTER_SAMPLING:
             return False

@@ -99,7 +99,7 @@ class CallSender:
         *,
         is_repeatable: bool = True,
     ) -> Outcome:
-        """Call `send` until the agent may have its outcome, or suspend the run for a repair (W82).
+        """Call `send` until the agent may have its outcome, or suspend the run for a repair.
 
         Args:
             entry: None for a call to the policy server that is not journaled.
@@ -162,7 +162,7 @@ class CallSender:
 
     @contextlib.contextmanager
     def _waiting(self, entry: Entry | None) -> Iterator[None]:
-        """Count a call as parked between its tries. An open call stops the run's clock (H6)."""
+        """Count a call as parked between its tries. An open call stops the run's clock."""
         if entry is not None:
             self._move(entry, GATE)
             yield
@@ -363,7 +363,7 @@ class CallSender:
         """Send a call once, and return (outcome, response headers, whether it was never sent).
 
         `place` says what the run waits for meanwhile, such as the model. `is_charged` says whether
-        the request is the agent's own, so that its time counts on the run's clock (H6).
+        the request is the agent's own, so that its time counts on the run's clock.
         """
         self._move(entry, place)
         router = self._router
@@ -417,7 +417,7 @@ class CallSender:
             self._run.interrupted_calls.add(entry.call)
 
     async def _estimate_unless_blocked(self, entry: Entry, call: OpenCall) -> Work | None:
-        """Confirm a call's time once its tool responds, as another call may block that (L23)."""
+        """Confirm a call's time once its tool responds, as another call may block that."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._router.max_blocked_s[entry.server]):
                 return await self._query_work(entry) or call.estimate

@@ -101,7 +101,7 @@ class JournalLog:
                 await self.write(*runs)
 
     def _take_due(self) -> list[ServerRun]:
-        # Until its verdict, a journal says that the cancelled call has met an outage (W94).
+        # Until its verdict, a journal says that the cancelled call has met an outage.
         runs = [run for run in self._due if not run.awaits_verdict]
         self._due.difference_update(runs)
         return [run for run in runs if not run.over and self.lacks_own_work(run)]

@@ -140,7 +140,7 @@ def rollout_error(
 def model_obstacle(
     record: Record, messages: Mapping[int, int], error: RunError | None = None
 ) -> Obstacle | None:
-    """Return the first failed call to the policy or a judge that the agent has not overcome (W88).
+    """Return the first failed call to the policy or a judge that the agent has not overcome.
 
     Any reaction but getting the same messages answered, such as skipping a turn, changes the
     rollout. `messages` has their keys by call number, and `error` is what the agent raised.
@@ -166,7 +166,7 @@ def model_obstacle(
         retried = (other for other in later if key_of(other) == key_of(entry))
         if any(other.server == entry.server or _has_succeeded(other) for other in retried):
             return True
-        if entry.is_other_host and not verdict_on(outcome):  # Calls are not repeated here (W79).
+        if entry.is_other_host and not verdict_on(outcome):  # Calls are not repeated here.
             return True
         if verdict_on(outcome) == call_errors.NO_ROUTE:
             routes = {other.route for other in later if other.server == entry.server}
@@ -322,7 +322,7 @@ def tool_obstacle(
 def skipped_call(
     record: Record, messages: Mapping[int, int], failed: call_errors.FailedCall
 ) -> Obstacle | None:
-    """Return an outage if a run went back to a failed call, and then did not make it (W88).
+    """Return an outage if a run went back to a failed call, and then did not make it.
 
     Its agent has remembered the error, as in a cache of scores, so that still shapes the result.
     """
@@ -384,7 +384,7 @@ def _reported(entry: Entry, outcome: Outcome) -> RunError | None:
 
 
 def _lost_mcp_question(reply: Reply) -> bool:
-    """Return whether this is the MCP SDK's error for a `requestState` that it cannot use (W72)."""
+    """Return whether this is the MCP SDK's error for a `requestState` that it cannot use."""
     if b"invalid_request_state" not in reply.body[:400]:
         return False
     message = mapping(json_of(reply.body) or sse.data_of(reply.body))

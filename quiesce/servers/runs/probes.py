@@ -1,4 +1,4 @@
-"""Finds out whether a server works, by requests that no sample has shaped (W82)."""
+"""Finds out whether a server works, by requests that no sample has shaped."""
 
 from __future__ import annotations
 

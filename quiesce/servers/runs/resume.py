@@ -34,7 +34,7 @@ def plan_for(request: wire.RunRequest, saved: SavedRun | None) -> ResumePlan:
             ) from None
         if journal.forks:
             return ResumePlan.of_fork(journal, go_backs)
-        # It is the rollout's own journal, and the servers have none of its sessions (B8).
+        # It is the rollout's own journal, and the servers have none of its sessions.
         return ResumePlan(
             cause="rescored", journal=journal, sessions="rebuild_on_demand", go_backs_left=go_backs
         )
@@ -124,7 +124,7 @@ def recovered_state(
 
 
 def _before_failure(reply: wire.RunReply, request: wire.RunRequest) -> SavedRun:
-    """Return a failed run as one that the repaired agent can continue, or raise Refused (O4)."""
+    """Return a failed run as one that the repaired agent can continue, or raise Refused."""
     refusal = Refused(wire.RESTART_ONLY, f"{request.rollout_id} starts over after the repair.")
     if reply.journal is None or (record := decode_journal(reply.journal)).kind != "loop":
         raise refusal

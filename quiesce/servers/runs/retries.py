@@ -1,4 +1,4 @@
-"""Gives each failed call a verdict, and repeats it while its server is busy or down (W82).
+"""Gives each failed call a verdict, and repeats it while its server is busy or down.
 
 A failure is the sample's own unless there is independent evidence: the server cannot be reached,
 fails a probe, or says "try later".
@@ -112,7 +112,7 @@ class Tries:
 
 @frozen
 class Suspicion:
-    """A withheld result, which stands if one of its calls turns out to be at fault (W93).
+    """A withheld result, which stands if one of its calls turns out to be at fault.
 
     Attributes:
         status: What that call got then, if it was the only one that met an outage.
@@ -138,7 +138,7 @@ class Suspicion:
 
 @define
 class Setback:
-    """What remains of a rollout's withheld runs (W88).
+    """What remains of a rollout's withheld runs.
 
     Attributes:
         judge_waited_s: The part of `waited_s` that its calls to judges were allowed.
@@ -315,7 +315,7 @@ class JudgedCall:
                 await call.until_open()
 
     def cancel(self, *, follows_401: bool) -> Coroutine[Any, Any, str] | None:
-        """Note that the agent no longer waits, and return the work of judging that, if any (W94).
+        """Note that the agent no longer waits, and return the work of judging that, if any.
 
         The work returns a verdict if the server has failed a probe, or if a probe shows that this
         call has overcome a 401 with a new key. Otherwise it returns "".
@@ -355,7 +355,7 @@ class JudgedCall:
         return verdict if self.tries.was_down else ""
 
     def note_crash(self) -> None:
-        """Make the call a suspect, because a tool's process has died while it executed (L23)."""
+        """Make the call a suspect, because a tool's process has died while it executed."""
         self._conclude(OUTAGE, 502)
 
     def _conclude(self, verdict: str, status: int) -> None:
@@ -526,7 +526,7 @@ class JudgedCall:
         if error.status >= 500 or await self._service.has_answered_agent():
             return REFUSED
         if call.kind == "policy" and OTHER_MODEL not in error.headers:
-            # The trainer sees whether every first call is refused (O3).
+            # The trainer sees whether every first call is refused.
             return UNSAMPLED if await self._precedes_sampling(error) else UNPROVEN
         body = short_request(call.body, keeps_settings=True)
         return SETUP if body and await call.probe(body, None) == error.status else REFUSED
@@ -626,11 +626,11 @@ class JudgedCall:
             return True
         if error.status == 401 or call.name in retries.with_fallback or not call.risks_turns():
             return False
-        # This run may lose turns by going back, so it gets the error only as a scout (W88).
+        # This run may lose turns by going back, so it gets the error only as a scout.
         return waited_s < FIRST_SCOUT_S or not retries.is_due(call.name, NEXT_SCOUT_S)
 
     def _agent_sees(self, error: CallError) -> bool:
-        """Return whether the agent gets the first chance to overcome a model's error (W88)."""
+        """Return whether the agent gets the first chance to overcome a model's error."""
         is_judge = self.call.kind == "judge" or OTHER_MODEL in error.headers
         return self.call.can_go_back and (is_judge or error.status == 401)
 

@@ -24,8 +24,8 @@ from quiesce.util.jsontext import digest_of
 
 # The places where a call in flight can be. A call that waits at the gate counts as parked (H5).
 GATE, MODEL, RESOURCE, RETRY, STEP = "gate", "model", "resource", "retry", "step"
-STATELESS = "stateless"  # counts as parked too, because a restore can make the call again (H21)
-RESULT = 0  # a call number for the loop's result, which waits at the gate like a call (H6)
+STATELESS = "stateless"  # counts as parked too, because a restore can make the call again
+RESULT = 0  # a call number for the loop's result, which waits at the gate like a call
 Ending = tuple[Any, RunError | None]  # a run's result and its error
 
 
@@ -53,7 +53,7 @@ class ServerRun:
         self.task_digest = task_digest(request.task)
         self.journal, self._mark_dirty = journal, partial(mark_dirty, request.rollout_id)
         self.in_flight: dict[int, str] = {}  # the place of each call in flight, by its number
-        # The ids of the model calls whose generation a crash may have interrupted (T5).
+        # The ids of the model calls whose generation a crash may have interrupted.
         self.interrupted_calls = set[str]()
         if plan.journal is not None and plan.cause != "forked":
             unanswered = (entry for entry in plan.journal.entries if entry.outcome is None)
@@ -64,9 +64,7 @@ class ServerRun:
         self.during_pause = request.during_pause
         self.sampling = request.sampling
         self.group_header = request.group
-        self.aligned = (
-            plan.sessions != "rebuild_first"
-        )  # whether its sessions match its journal (B3)
+        self.aligned = plan.sessions != "rebuild_first"  # whether its sessions match its journal
         self.suspended_state: SavedRun | None = (
             None  # the state to recover from, once it is suspended
         )
@@ -86,7 +84,7 @@ class ServerRun:
 
     @property
     def has_effects(self) -> bool:
-        """Whether it may have met what a discarded run of its rollout has left behind (H32)."""
+        """Whether it may have met what a discarded run of its rollout has left behind."""
         return side_effect(self.journal.unrecorded) is not None
 
     def finish(self, reply: wire.RunReply) -> None:

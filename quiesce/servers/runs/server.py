@@ -77,16 +77,16 @@ class RunSettings(ServerSettings):
 
     Attributes:
         trusts_addresses: Whether runs wait for a server even if it has never responded (L1).
-        call_retries: Whether failed calls are sent again. Otherwise an outage ends its run (W82).
+        call_retries: Whether failed calls are sent again. Otherwise an outage ends its run.
         waits_for_start: With retries, whether a server that has never answered may be starting.
         waits_for_tools: With retries, whether runs go back to failed tool calls too.
         irreversible_tools: With retries, the tools whose state can neither go back nor be built
-            anew (W88).
-        unsaved_tools: The tools whose sessions a restored loop builds anew, by running again (H26).
+            anew.
+        unsaved_tools: The tools whose sessions a restored loop builds anew, by running again.
         attached_tools: Those of them in whose sessions a replay may continue, each with the
-            function that checks a session, if it has one (H54).
+            function that checks a session, if it has one.
         parallel_tools: For each tool whose calls may overlap, whether a codec exports it (W97).
-        max_blocked_s: By tool, how long another call or its codec may block it (L23, H45).
+        max_blocked_s: By tool, how long another call or its codec may block it.
         locate: Returns where a policy server runs. At another place, it counts as another (L10).
     """
 
@@ -156,7 +156,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._oldest_incarnation = 0
         self._staged = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        # For each rollout whose code is executing, the task that ends when that code has (H31).
+        # For each rollout whose code is executing, the task that ends when that code has.
         self._executing: dict[str, asyncio.Task[Any]] = {}
         self._restore_cleanup: asyncio.Task[Any] | None = None
         self.gate = ServerGate(self, settings)
@@ -202,7 +202,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._router.reached.update(self._router.services)
 
     def _holds_of(self, request: wire.RunRequest) -> HoldTimes:
-        """Return the holds that the clock of this request's run leaves out (H6)."""
+        """Return the holds that the clock of this request's run leaves out."""
         holds = self._holds.get(request.during_pause)
         if holds is None:
             holds = HoldTimes(asyncio.get_running_loop())
@@ -308,7 +308,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
                 if isinstance(found, RetainedResult):
                     return self._deliver_result(found, request)
                 return await self._reply_of(self._start(request, state, found))
-            await gate.until_open()  # no run starts during a hold (H6)
+            await gate.until_open()  # no run starts during a hold
 
     async def _admit(self, _: wire.RunRequest, /) -> None:
         """Act on a request before it starts or joins a run. The base class does nothing."""
@@ -324,7 +324,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     async def _when_released(
         self, run: ServerRun, reply: asyncio.Future[wire.RunReply]
     ) -> wire.RunReply:
-        """Return the run's reply, or raise its refusal once another server may take over (H31)."""
+        """Return the run's reply, or raise its refusal once another server may take over."""
         try:
             return await shield(reply)
         except Refused as refusal:
@@ -419,7 +419,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             self._forget(list(self._rollouts.entries), over=False)
 
     async def _execute(self, run: R) -> None:
-        """Run the rollout once the code of its previous run has ended, or else fail it (H31)."""
+        """Run the rollout once the code of its previous run has ended, or else fail it."""
         name = run.rollout_id
         tasks = self._executing.get(name), self._restore_cleanup
         if older := [task for task in tasks if task is not None and not task.done()]:
@@ -459,7 +459,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             return
         ending = await self._review(run, ending_of(run.work))
         if not run.over:
-            await gate.until_open()  # no result is recorded during a hold (H6)
+            await gate.until_open()  # no result is recorded during a hold
         if run.over:
             return
         if run.journal.unreplayed:
@@ -627,7 +627,7 @@ def _next_run(state: SavedRun | RetainedResult, incarnation: int) -> SavedRun | 
 
 
 def ending_of(work: asyncio.Task[Ending]) -> Ending:
-    """Return the result and the error of a run's completed task, however that has ended (L24)."""
+    """Return the result and the error of a run's completed task, however that has ended."""
     try:
         return work.result()
     except BaseException as error:  # noqa: BLE001  # The task runs user code.

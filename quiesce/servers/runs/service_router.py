@@ -37,7 +37,7 @@ class ServiceRouter:
 
     Attributes:
         reached: The services that have been reached at least once.
-        retries: Judges failed calls, and repeats them in a job (W82).
+        retries: Judges failed calls, and repeats them in a job.
 
     Raises:
         ValueError: `policy` is not one of the services.
@@ -157,7 +157,7 @@ class ServiceRouter:
         loop.call_soon(loop.call_later, NOTIFY_DELAY_S, start, context=Context())
 
     async def take_trial_lease(self, rollout_id: str) -> bool:
-        """Return False if a call of another rollout, on any worker, is on trial (W82)."""
+        """Return False if a call of another rollout, on any worker, is on trial."""
         server, request = self._lease_request("PUT", rollout_id)
         with contextlib.suppress(httpx.TransportError, TimeoutError):
             async with asyncio.timeout(NOTIFY_TIMEOUT_S):

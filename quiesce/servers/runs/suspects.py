@@ -1,4 +1,4 @@
-"""Stores the evidence against a rollout's calls in its journal, so that it outlasts a crash (W93).
+"""Stores the evidence against a rollout's calls in its journal, so that it outlasts a crash.
 
 Otherwise a restart would give a sample that brings its tool down a second chance.
 """

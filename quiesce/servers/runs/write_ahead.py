@@ -1,4 +1,4 @@
-"""Keeps each run's journal on the shared disk, at most one turn behind (L12).
+"""Keeps each run's journal on the shared disk, at most one turn behind.
 
 The files are at `journals/<incarnation>/<rollout>.d/<run>.jsonl` below the root. Each run has its
 own file, so a run that continues after it was declared lost cannot corrupt that of its successor.

@@ -127,7 +127,7 @@ def failed_in_outage(reply: Completion, job: Execution) -> bool:
         return False
     servers = {reply.model, "policy" if job.machine.case.setup.judge == "on_policy_server" else ""}
     since_s = reply.failed_s - NOTICE_S
-    if reply.flaw.endswith("timeout"):  # An outage at any time of the call may have lost it (W82).
+    if reply.flaw.endswith("timeout"):  # An outage at any time of the call may have lost it.
         since_s = reply.began_s - allowances.BRIEF_WAIT_S
     return any(
         it.began_s - NOTICE_S <= reply.failed_s and since_s <= it.ended_s + PROBE_LAG_S
@@ -137,7 +137,7 @@ def failed_in_outage(reply: Completion, job: Execution) -> bool:
 
 
 def _followed_lost_command(reply: Completion, job: Execution) -> bool:
-    """Return whether a reply follows a command that timed out across a tool's outage (W82).
+    """Return whether a reply follows a command that timed out across a tool's outage.
 
     The outage may have lost that command, so the rollout goes back to it. If it times out again,
     the policy server still has the later turns (L4), unless that server has ended in between.

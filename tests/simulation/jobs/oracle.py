@@ -52,7 +52,7 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
     may_miss_limit = is_blocked and case.setup.flaw == "model_timeout"
     may_miss_limit |= case.setup.may_repeat_slow_command
     # A stateless call at a URL may have waited for a sibling that an update has held. Its time is
-    # then not known, and neither is that of its logged answer after a kill (H21, F14.11).
+    # then not known, and neither is that of its logged answer after a kill.
     may_miss_limit |= case.setup.has_slow_stateless_calls and (
         any(event.kind in faults.KILLS for event in case.events)
         or any(
@@ -242,7 +242,7 @@ def _speed(job: Execution, plain: Execution, lost: list[Completion]) -> Failures
             allowed_s += OVERRUN_S
         elif reply.flaw:
             allowed_s += 2 * PROBE_S
-    if setup.first_judge == "overload":  # Each worker first has to learn of the fallback (W88).
+    if setup.first_judge == "overload":  # Each worker first has to learn of the fallback.
         allowed_s += setup.workers * (allowances.FIRST_SCOUT_S + 3 * allowances.RETRY_PAUSE_S)
         flaws = sum(bool(reply.flaw) for reply in job.machine.provider.samples())
         allowed_s += (len(job.faults) + flaws) * allowances.NEXT_SCOUT_S
@@ -250,7 +250,7 @@ def _speed(job: Execution, plain: Execution, lost: list[Completion]) -> Failures
         if may_start_over(reply, job):
             allowed_s += MODEL_S + setup.longest_tool_s + RESTART_S
         allowed_s += setup.flaw_s if reply.flaw else 0
-    # An agent whose session has met an outage ends, waits, and then repeats its commands (W88).
+    # An agent whose session has met an outage ends, waits, and then repeats its commands.
     going_back_s = allowances.GOING_BACK_S + setup.turns * (MODEL_S + 2 * command_s)
     allowed_s += going_back_s if setup.proxies_sessions and _may_repeat_commands(job) else 0
     for fault in job.faults:

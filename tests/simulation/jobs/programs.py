@@ -67,7 +67,7 @@ class Record:
         extras: The samples of the evaluation and of the forks, once each has finished.
         fork_parent: The result of the rollout that was forked.
         weights_of_extras: The versions that each unfinished one may have used.
-        outdated_extras: How often one had to begin again, because a restart had other weights (O5).
+        outdated_extras: How often one had to begin again, because a restart had other weights.
         updates_s: When each weight update was requested, and when its block began. If a crash
             came first, that is when it should have begun.
     """

@@ -91,7 +91,7 @@ class Provider:
         if setup.forks and caller == FORKED and setup.flaw not in THOUSANDS:
             may_be_bad = False  # Only the ids of replies tell a fork's samples from its parent's.
         if setup.flaw == "model_400" and all(it.flaw for it in self.samples()):
-            # A job stops if its model refuses the first call of every rollout (O3).
+            # A job stops if its model refuses the first call of every rollout.
             may_be_bad &= len(self.samples()) < MAX_FIRST_REFUSALS
         flaw = setup.flaw if may_be_bad and dice.random() < BAD_SHARE else ""
         first_step = tuple(f"task{n}." for n in range(setup.groups_per_step))

@@ -1,4 +1,4 @@
-"""Checks what a job has done to the sessions of a service that survives it (H51, H52, H54)."""
+"""Checks what a job has done to the sessions of a service that survives it."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def _may_be_left(
 
 
 def _is_rerun_that_scouts(session: Session, successor: Session, job: Execution) -> bool:
-    """Return whether its run may go back to a judge's outage (W88), without recorded ids (H26)."""
+    """Return whether its run may go back to a judge's outage, without recorded ids."""
     first = next(it for it in job.machine.service.sessions.values() if it.caller == session.caller)
     return session is not first and any(
         max(outage.began_s, session.opened_s) + FIRST_SCOUT_S <= at_s <= successor.opened_s

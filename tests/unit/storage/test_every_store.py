@@ -328,7 +328,7 @@ def put(store: Store, snapshot: str) -> None:
 async def test_ids_that_are_already_taken_fail_no_save_and_are_logged_once(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """One check of the root skips past all of the taken ids (F6.8)."""
+    """One check of the root skips past all of the taken ids."""
     store = await opened(start)
     assert await save(store) == "snapshot_000001-000001"
     for number in (2, 3, 9):

@@ -207,7 +207,7 @@ def child_exit_pipe() -> int:
 
 
 def _adopt_orphans(name: str) -> None:
-    """Become a subreaper, so that the program's processes stay our descendants (P21).
+    """Become a subreaper, so that the program's processes stay our descendants.
 
     This process is then renamed to `name`. The host saves the sandbox's files only if it finds a
     process with that name.

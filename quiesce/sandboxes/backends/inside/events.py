@@ -1,4 +1,4 @@
-"""Tells from inotify which folders may have changed, or that all must be checked (P28)."""
+"""Tells from inotify which folders may have changed, or that all must be checked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Stops a gVisor sandbox's processes for a checkpoint, so that they do not notice it (P27).
+"""Stops a gVisor sandbox's processes for a checkpoint, so that they do not notice it.
 
 A checkpoint makes a blocked `accept`, or the `open` of a FIFO, fail with EINTR, which ends simple
 servers. So each thread is first stopped with ptrace, and such a call is set to restart. Stopped

@@ -1,7 +1,7 @@
 """Records the image before a program starts.
 
 It writes a baseline for later scans, and computes digests by which a restore recognises the same
-image (P24).
+image.
 """
 
 from __future__ import annotations

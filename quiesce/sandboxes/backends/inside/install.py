@@ -34,7 +34,7 @@ def mounts(server_folders: list[str]) -> dict[str, list[str]]:
 
     `own` is private and writable, `read_only` is private and read-only, and `other` is writable but
     possibly shared. Only the root and overlays count as private, and only if they are not in
-    `server_folders`, the ids of the server's own folders (P23).
+    `server_folders`, the ids of the server's own folders.
     """
     roles = {}
     with open("/proc/self/mountinfo", encoding="utf-8", errors="replace") as table:
@@ -86,7 +86,7 @@ def main() -> None:
     request = json.load(sys.stdin)
     shells = request["stand_ins"]
     shell_folders = sorted(os.path.dirname(at) for name in shells for at in _shell_paths(name))
-    # Refuse to write to folders that are shared with the server (P11).
+    # Refuse to write to folders that are shared with the server.
     for written in (*shell_folders, *request["saved"], home(), "/tmp"):
         if set(identities([written])) & set(request["server"]):
             sys.exit(f"{written} is the server's own folder; a sandbox needs one of its own")

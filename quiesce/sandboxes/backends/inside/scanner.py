@@ -1,4 +1,4 @@
-"""Finds what differs from the image, and remembers enough to make the next scan cheap (P28).
+"""Finds what differs from the image, and remembers enough to make the next scan cheap.
 
 It keeps a summary of each folder, not of each file, because it uses the sandbox's memory.
 """

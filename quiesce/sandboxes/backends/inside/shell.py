@@ -1,4 +1,4 @@
-r"""The wrapper that replaces sh and bash: `shell.py REAL_SHELL ARGV0 ARGUMENTS...` (P5).
+r"""The wrapper that replaces sh and bash: `shell.py REAL_SHELL ARGV0 ARGUMENTS...`.
 
 It sends each command to the gateway first. If the command is already recorded, its output is
 printed again and it does not run. Otherwise it runs in the real shell, and its output is also

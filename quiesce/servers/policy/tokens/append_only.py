@@ -1,4 +1,4 @@
-"""Builds a prompt from the previous call's tokens and the new messages (G11).
+"""Builds a prompt from the previous call's tokens and the new messages.
 
 The request is still rendered in full. That shows whether its history is unchanged, however the
 agent spells it, and it gives the tokens of the new messages in their real context.
@@ -121,7 +121,7 @@ async def next_prompt(
     """Return the prompt for messages that render to `ids`, and their mark for the next call.
 
     Without `turn_ends`, nothing is appended. A new sequence starts unless the context has room
-    for the request's token `limit`, or without one, for half of what `ids` would leave (G11).
+    for the request's token `limit`, or without one, for half of what `ids` would leave.
     """
     if not turn_ends:
         return ids, None

@@ -1,4 +1,4 @@
-"""Serves a model call from tokens, and continues it if it was interrupted (specs/tokens.md).
+"""Serves a model call from tokens, and continues it if it was interrupted.
 
 Nothing is retried here. An interrupted call is refused, and its tokens stay in the ledger. The
 agent server then sends the same call again, exactly as it does after a restore.
@@ -110,7 +110,7 @@ class CallAttempt:
         return progress is not None and bool(progress.ids)
 
     def note_interruption(self) -> None:
-        """Record that any new sample for this call is not its first (T5)."""
+        """Record that any new sample for this call is not its first."""
         self.tokens.interrupted.add(self.number)
 
     async def open(self, path: str, body: bytes | None, *, parses: bool = False) -> httpx.Response:
@@ -125,7 +125,7 @@ class CallAttempt:
             await response.aclose()
             status = response.status_code
             raise Refused(wire.UNREACHABLE, f"{self.upstream.name} answered {path} with {status}")
-        if response.status_code in (429, 500, 502, 504):  # G3 covers 503.
+        if response.status_code in (429, 500, 502, 504):  # After a 503 the call is sent again.
             self.faults.append(path)
         return response
 
@@ -177,7 +177,7 @@ class TokenGenerator:
         return self._mode == "off" or (self._has_verdict and not self.is_on)
 
     async def generate(self, call: CallAttempt) -> TokenReply | None:
-        """Generate what the call still lacks, or return None if it has to be forwarded (G1).
+        """Generate what the call still lacks, or return None if it has to be forwarded.
 
         Raises:
             Refused: The generation was interrupted.
@@ -197,7 +197,7 @@ class TokenGenerator:
         return None
 
     def count_regeneration(self, tokens: int, reason: str) -> None:
-        """Count an interrupted call that starts again from its prompt (G5)."""
+        """Count an interrupted call that starts again from its prompt."""
         self._counts.update({REGENERATED: 1, TOKENS_REGENERATED: tokens})
         self._log_once(
             f"An interrupted call is repeated from its start, because {reason}. Such calls "
@@ -263,7 +263,7 @@ class TokenGenerator:
         return self._api
 
     async def _generate_if_served(self, api: TokenApi, call: CallAttempt) -> TokenReply:
-        """Generate, but raise Unsupported if only the token route turns a new call away (G3)."""
+        """Generate, but raise Unsupported if only the token route turns a new call away."""
         try:
             return await self._generate(api, call)
         except _TurnedAway:
@@ -306,7 +306,7 @@ class TokenGenerator:
         return _token_reply(rendered, progress, generated, written)
 
     def _progress_of(self, call: CallAttempt, rendered: RenderedCall) -> CallProgress:
-        """Return the tokens from which this call continues, which may be none (G3)."""
+        """Return the tokens from which this call continues, which may be none."""
         digest = self._digest(call, rendered)
         if call.has_prefix:
             progress = call.tokens.progress[call.number]
@@ -346,7 +346,7 @@ def _is_unavailable(response: httpx.Response) -> bool:
 async def _write_reply(
     call: CallAttempt, rendered: RenderedCall, generated: TokenChunk
 ) -> WrittenReply:
-    """Return the reply, which may be an error if the parsers fail on these very tokens (G16)."""
+    """Return the reply, which may be an error if the parsers fail on these very tokens."""
     send = partial(call.send, parses=True)
     with suppress(RouteFailed):
         return await rendered.write_reply(send, generated)
@@ -443,7 +443,7 @@ def _parsed(call: CallAttempt, rendered: RenderedCall, data: bytes) -> TokenChun
 
 
 def _turned_away(call: CallAttempt) -> Refused:
-    """Return the refusal that has a call sent again, although nothing was sampled in vain (G3)."""
+    """Return the refusal that has a call sent again, although nothing was sampled in vain."""
     progress = call.tokens.progress.get(call.number)
     if progress is not None and not (progress.ids or progress.is_regenerated):
         del call.tokens.progress[call.number]
@@ -461,7 +461,7 @@ def _token_reply(
     oldest = CallVersions(progress.min_version, progress.min_version)
     columns = {
         "finish_reason": written.finish_reason,
-        "incarnation": progress.incarnation,  # A restore may have rolled its weights back (U13).
+        "incarnation": progress.incarnation,  # A restore may have rolled its weights back.
         **span_columns(progress.spans_up_to(length), oldest),
     }
     return TokenReply(written.reply, output, columns, progress.is_regenerated)

@@ -120,7 +120,7 @@ class TokenApi(Protocol):
     """The routes by which one kind of model server takes and returns tokens."""
 
     async def prove(self, send: Send) -> TokenApi:
-        """Compare a few replies with direct ones, and return the API that gives the same (G14).
+        """Compare a few replies with direct ones, and return the API that gives the same.
 
         Raises:
             Unsupported: It says what has differed.

@@ -1,4 +1,4 @@
-"""Compares token mode's replies with direct ones, before the mode turns on (G14).
+"""Compares token mode's replies with direct ones, before the mode turns on.
 
 Two greedy generations can differ on a busy server. So each reply is written from the very tokens
 of the direct call, and a second generation only counts if it happens to be the same.

@@ -1,7 +1,7 @@
 """Token mode on SGLang, for chat completions that do not stream.
 
 SGLang has no route that resolves a request's sampling parameters, and none for its streaming
-parsers. So only settings whose effect is known are accepted, and all else is forwarded (G12).
+parsers. So only settings whose effect is known are accepted, and all else is forwarded.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ class StopMatch(NamedTuple):
 async def first_stop(
     ids: Sequence[int], strings: Sequence[str], decode: Callable[[Sequence[int]], Awaitable[str]]
 ) -> StopMatch | None:
-    """Return the stop string at which an uninterrupted generation would have ended (G10)."""
+    """Return the stop string at which an uninterrupted generation would have ended."""
     text = await decode(ids) if strings else ""
     found = [string for string in strings if string in text]
     if not found:

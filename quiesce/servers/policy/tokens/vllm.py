@@ -58,7 +58,7 @@ from quiesce.util.json_values import json_of, mapping, mappings
 from quiesce.util.reply import as_unparsable
 
 GENERATE = "/inference/v1/generate"
-# Sampling parameters that tell generated tokens from the prompt, or may do so (G5).
+# Sampling parameters that tell generated tokens from the prompt, or may do so.
 STATEFUL = (
     "structured_outputs", "frequency_penalty", "presence_penalty", "bad_words",
     "repetition_detection", "extra_args", "watermarking",

@@ -1,4 +1,4 @@
-"""What token mode compares on a vLLM server, before it turns on (G14).
+"""What token mode compares on a vLLM server, before it turns on.
 
 No request can make a model call a tool. So the chat template writes a reply in the model's own
 format, whichever that is, and vLLM's parsers read it once as they would in a direct stream.

@@ -1,4 +1,4 @@
-"""Full garbage collections are deferred while others are waiting for this process (H12)."""
+"""Full garbage collections are deferred while others are waiting for this process."""
 
 from __future__ import annotations
 

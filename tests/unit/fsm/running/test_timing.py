@@ -1,4 +1,4 @@
-"""The automatic interval, on virtual time (S18)."""
+"""The automatic interval, on virtual time."""
 
 from __future__ import annotations
 

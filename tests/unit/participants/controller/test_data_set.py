@@ -1,4 +1,4 @@
-"""A saved loader position identifies the data set that it belongs to (R11)."""
+"""A saved loader position identifies the data set that it belongs to."""
 
 from __future__ import annotations
 

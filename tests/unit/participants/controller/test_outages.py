@@ -1,4 +1,4 @@
-"""A rollout that an outage ended starts over or is masked, and never has a reward (W51)."""
+"""A rollout that an outage ended starts over or is masked, and never has a reward."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Turning a rollout's replies into training sequences, through capture and assembly (T2)."""
+"""Turning a rollout's replies into training sequences, through capture and assembly."""
 
 from __future__ import annotations
 

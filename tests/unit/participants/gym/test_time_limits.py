@@ -1,4 +1,4 @@
-"""A limit expires if and only if it would without quiesce (H6). The model takes 10 seconds."""
+"""A limit expires if and only if it would without quiesce. The model takes 10 seconds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A look at the frames of threads does not count as a reference to a session's objects (E12)."""
+"""A look at the frames of threads does not count as a reference to a session's objects."""
 
 import gc
 import threading

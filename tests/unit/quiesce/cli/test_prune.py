@@ -104,7 +104,7 @@ async def test_a_split_restore_continues_after_a_prune_between_its_two_processes
     root: Path,
 ) -> None:
     """Neither process holds the lock at that point. The snapshot being restored is the newest of
-    the current line, and pruning does not begin a new incarnation (F4.5, F6.6)."""
+    the current line, and pruning does not begin a new incarnation (F6.6)."""
 
     first = FolderStore(root)
     await first.open()

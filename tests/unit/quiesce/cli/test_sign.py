@@ -1,4 +1,4 @@
-"""`quiesce sign` (F10.3 to F10.5)."""
+"""`quiesce sign` signs only verified snapshots, in a folder and in a bucket."""
 
 from __future__ import annotations
 

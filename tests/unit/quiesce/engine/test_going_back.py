@@ -284,7 +284,7 @@ def test_a_line_that_is_restored_again_is_no_longer_abandoned() -> None:
 
 def test_abandoned_snapshots_are_pruned_separately(tmp_path: Path) -> None:
     """The newest `keep_latest` abandoned snapshots are retained. Nothing is pruned until the
-    current line has a durable snapshot of its own (F4.4)."""
+    current line has a durable snapshot of its own."""
 
     async def main(trainer: EngineHarness, ids: list[str]) -> None:
         root = trainer.store.root

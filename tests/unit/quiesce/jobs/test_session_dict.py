@@ -1,4 +1,4 @@
-"""`SessionDict` saves exactly the entries that a rollout's calls have created (H53)."""
+"""`SessionDict` saves exactly the entries that a rollout's calls have created."""
 
 import asyncio
 import uuid

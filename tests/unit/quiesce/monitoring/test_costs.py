@@ -1,4 +1,4 @@
-"""A job's lost work is counted, and the counts survive a crash (W52)."""
+"""A job's lost work is counted, and the counts survive a crash."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A rollout's alarm interrupts its own code in any thread, and nothing else (H27)."""
+"""A rollout's alarm interrupts its own code in any thread, and nothing else."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A blocking call inside `async def` is recorded, and stops only other agents' code (H28)."""
+"""A blocking call inside `async def` is recorded, and stops only other agents' code."""
 
 from __future__ import annotations
 

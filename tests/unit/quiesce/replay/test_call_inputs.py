@@ -1,4 +1,4 @@
-"""Which values pass a time to another process (H39)."""
+"""Which values pass a time to another process."""
 
 import time
 import weakref

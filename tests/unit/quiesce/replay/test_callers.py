@@ -1,4 +1,4 @@
-"""A model call becomes a turn of the rollout that it is for, or else that rollout fails (W77)."""
+"""A model call becomes a turn of the rollout that it is for, or else that rollout fails."""
 
 import asyncio
 import contextvars

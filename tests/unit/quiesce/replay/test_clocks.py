@@ -1,4 +1,4 @@
-"""All clocks of a rollout, including the wall clock, stop while it is parked or saved (H6)."""
+"""All clocks of a rollout, including the wall clock, stop while it is parked or saved."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Waiting runs cause little garbage collection (H19), and ended runs are freed (H20)."""
+"""Waiting runs cause little garbage collection, and ended runs are freed."""
 
 from __future__ import annotations
 

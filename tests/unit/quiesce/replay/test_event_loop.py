@@ -1,4 +1,4 @@
-"""Time spent parked does not count against a loop's own timeouts (H6)."""
+"""Time spent parked does not count against a loop's own timeouts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A restore repeats a call's changes to a workspace, and never changes what that links to (H50)."""
+"""A restore repeats a call's changes to a workspace, and never changes what that links to."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""Calls to models on other hosts are recorded, and behave as they do without quiesce (W79)."""
+"""Calls to models on other hosts are recorded, and behave as they do without quiesce."""
 
 import asyncio
 import socket

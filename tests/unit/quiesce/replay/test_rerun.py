@@ -1,4 +1,4 @@
-"""A rollout that cannot be replayed runs again, and keeps its replies (H26)."""
+"""A rollout that cannot be replayed runs again, and keeps its replies."""
 
 import asyncio
 import contextlib

@@ -1,7 +1,7 @@
 """Many shapes of agent loop, each cut at every turn, restored, and compared with the original run.
 
 A reply is never matched to the wrong request: either the result is the same, or the rollout is
-reported and starts over (W9, W17).
+reported and starts over (W9).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A restore that loses what a step has changed in the values that it was given is marked (H55)."""
+"""A restore that loses what a step has changed in the values that it was given is marked."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Only the folder in which a run has noted its calls shows how far its sessions got (H47)."""
+"""Only the folder in which a run has noted its calls shows how far its sessions got."""
 
 import subprocess
 import time

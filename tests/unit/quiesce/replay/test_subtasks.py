@@ -1,4 +1,4 @@
-"""A turn that may be another rollout's, or that came too late, never goes unmarked (W77)."""
+"""A turn that may be another rollout's, or that came too late, never goes unmarked."""
 
 import asyncio
 import concurrent.futures

@@ -1,4 +1,4 @@
-"""Temporary names repeat within a history, and never collide (H30)."""
+"""Temporary names repeat within a history, and never collide."""
 
 import asyncio
 import os

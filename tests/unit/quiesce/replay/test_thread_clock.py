@@ -1,4 +1,4 @@
-"""A thread's clock gives real readings, and a replay repeats each at its own place (H39)."""
+"""A thread's clock gives real readings, and a replay repeats each at its own place."""
 
 import asyncio
 import itertools

@@ -1,4 +1,4 @@
-"""A thread's wait for another is recognised at run time, however its code is written (H6)."""
+"""A thread's wait for another is recognised at run time, however its code is written."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""Rollouts that wait for each other are saved at any moment, and replayed (H25)."""
+"""Rollouts that wait for each other are saved at any moment, and replayed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Damage to `results.jsonl` costs the lines that it has hit, and no others (F13.4)."""
+"""Damage to `results.jsonl` costs the lines that it has hit, and no others."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""Where an s3:// URL gets its credentials, region and endpoint (F9.9).
+"""Where an s3:// URL gets its credentials, region and endpoint.
 
 The `served` fixture sets up the environment and restores it afterwards.
 """

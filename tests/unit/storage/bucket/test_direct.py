@@ -1,4 +1,4 @@
-"""Files that a node uploads directly to the bucket (C7)."""
+"""Files that a node uploads directly to the bucket."""
 
 import hashlib
 

@@ -1,4 +1,4 @@
-"""Object stores with conflicts, missing features or narrow permissions (F9.3, F9.7, F9.8)."""
+"""Object stores with conflicts, missing features or narrow permissions (F9.3, F9.7)."""
 
 from __future__ import annotations
 

@@ -212,7 +212,7 @@ def test_a_root_that_does_not_match_the_access_gets_a_warning_with_the_fix(
 def test_a_group_writable_root_is_fine_with_group_write_or_a_private_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In other cases, a root that its group can write to gets a warning (F7.6)."""
+    """In other cases, a root that its group can write to gets a warning."""
     root = tmp_path / "root"
     root.mkdir()
     root.chmod(0o2770)

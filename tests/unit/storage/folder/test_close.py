@@ -1,4 +1,4 @@
-"""Closing waits a bounded time for parts being written, and logs work still running (F6.10)."""
+"""Closing waits a bounded time for parts being written, and logs work still running."""
 
 from __future__ import annotations
 

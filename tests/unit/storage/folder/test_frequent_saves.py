@@ -1,4 +1,4 @@
-"""In a job, a save's cost follows what changed, and each snapshot stays complete (F8.9)."""
+"""In a job, a save's cost follows what changed, and each snapshot stays complete."""
 
 import contextlib
 import errno

@@ -1,4 +1,4 @@
-"""A key is the same regardless of its file's encoding and of how it is passed (F10.1, F10.2)."""
+"""A key is the same regardless of its file's encoding and of how it is passed (F10.2)."""
 
 from __future__ import annotations
 

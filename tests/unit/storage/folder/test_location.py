@@ -1,4 +1,4 @@
-"""Roots and ids as people type them (F5.5 to F5.7)."""
+"""Roots and ids as people type them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The error for a misnamed snapshot folder recommends `quiesce adopt`, which repairs it (F6.9)."""
+"""The error for a misnamed snapshot folder recommends `quiesce adopt`, which repairs it."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ async def test_verification_does_not_follow_a_path_in_the_manifest(tmp_path):
 
 
 async def test_a_refusal_names_snapshot_file_reason_and_remedy(tmp_path):
-    """The error alone is enough to locate the damage and act on it (F3.8)."""
+    """The error alone is enough to locate the damage and act on it."""
     snapshot = await one_snapshot(tmp_path)
     (snapshot / "tq/rows.jsonl").unlink()
     with pytest.raises(SnapshotRejected) as caught:

@@ -41,7 +41,7 @@ async def test_a_root_where_folders_cannot_be_renamed_is_refused_at_once(
 def test_incarnations_unknown_to_the_lineage_are_skipped_and_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """This happens if a root is copied without its lineage, or into another root (F6.8)."""
+    """This happens if a root is copied without its lineage, or into another root."""
 
     async def main() -> None:
         (tmp_path / "snapshot_000004-000002").mkdir()

@@ -1,4 +1,4 @@
-"""Trash that cannot be deleted yet (F8.6). tests/crashes/test_open_files.py uses a real mount."""
+"""Trash that cannot be deleted yet. tests/crashes/test_open_files.py uses a real mount."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A journal stores repeated bytes once, and returns exactly what was recorded (B1)."""
+"""A journal stores repeated bytes once, and returns exactly what was recorded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Snapshot files are transferred between roots by digest (C3)."""
+"""Snapshot files are transferred between roots by digest."""
 
 import hashlib
 import shutil

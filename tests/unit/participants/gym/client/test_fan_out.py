@@ -1,4 +1,4 @@
-"""Control messages that travel through relays (C5, C6)."""
+"""Control messages that travel through relays."""
 
 import asyncio
 

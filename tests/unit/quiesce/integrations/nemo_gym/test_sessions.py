@@ -1,4 +1,4 @@
-"""A server's per-session state is found and saved. Unsavable state is refused by name (W40)."""
+"""A server's per-session state is found and saved. Unsavable state is refused by name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Servers are called by name, and admit only the current processes of their job (C1, C2)."""
+"""Servers are called by name, and admit only the current processes of their job."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Work that a job on a cluster keeps out of the pause and out of the seal (C8, C9)."""
+"""Work that a job on a cluster keeps out of the pause and out of the seal."""
 
 import pytest
 

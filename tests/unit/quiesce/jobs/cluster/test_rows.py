@@ -1,4 +1,4 @@
-"""The way of captured tokens from a policy server through its relay to the row log (C11)."""
+"""The way of captured tokens from a policy server through its relay to the row log."""
 
 import asyncio
 import errno

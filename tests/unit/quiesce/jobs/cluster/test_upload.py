@@ -1,4 +1,4 @@
-"""Which files of a project reach the nodes (C10)."""
+"""Which files of a project reach the nodes."""
 
 from quiesce.jobs.cluster import upload
 

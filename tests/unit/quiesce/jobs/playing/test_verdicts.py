@@ -1,4 +1,4 @@
-"""A verdict of `keep` lasts for as long as a restart may need it (R16)."""
+"""A verdict of `keep` lasts for as long as a restart may need it."""
 
 import contextlib
 from types import SimpleNamespace

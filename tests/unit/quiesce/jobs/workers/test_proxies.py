@@ -1,4 +1,4 @@
-"""The way to a hosted API through a proxy (W75)."""
+"""The way to a hosted API through a proxy."""
 
 import asyncio
 import ssl

@@ -1,4 +1,4 @@
-"""The variables of a worker (W74, C10)."""
+"""The variables of a worker."""
 
 import os
 

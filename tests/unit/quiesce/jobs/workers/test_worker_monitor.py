@@ -1,4 +1,4 @@
-"""What the supervisor concludes from a worker's record (L19 to L22)."""
+"""What the supervisor concludes from a worker's record."""
 
 import itertools
 import signal

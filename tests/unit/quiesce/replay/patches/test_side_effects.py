@@ -1,4 +1,4 @@
-"""A run notes its processes, Unix sockets and writes, and nothing else (H29)."""
+"""A run notes its processes, Unix sockets and writes, and nothing else."""
 
 import asyncio
 import ctypes.util

@@ -1,4 +1,4 @@
-"""Any HTTP client's calls are recorded, and the client sees what it would without quiesce (W76)."""
+"""Any HTTP client's calls are recorded, and the client sees what it would without quiesce."""
 
 import asyncio
 import contextlib

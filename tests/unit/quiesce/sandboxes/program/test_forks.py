@@ -1,4 +1,4 @@
-"""Forks of programs (P31)."""
+"""Forks of programs."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Programs in a sandbox that saves processes (P29), and sandboxes that die (P30)."""
+"""Programs in a sandbox that saves processes, and sandboxes that die."""
 
 import asyncio
 from unittest import mock

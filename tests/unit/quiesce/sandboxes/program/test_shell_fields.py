@@ -1,4 +1,4 @@
-"""A task's fields reach a real shell's commands unchanged, and are never run (P47)."""
+"""A task's fields reach a real shell's commands unchanged, and are never run."""
 
 import shlex
 import subprocess

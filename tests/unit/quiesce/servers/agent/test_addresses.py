@@ -1,4 +1,4 @@
-"""Calls to an address from an earlier attempt go to that server's current address (W38)."""
+"""Calls to an address from an earlier attempt go to that server's current address."""
 
 from __future__ import annotations
 

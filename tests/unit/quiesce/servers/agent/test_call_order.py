@@ -1,4 +1,4 @@
-"""A crash does not change whether a call counts as the retry of a failed one (W88)."""
+"""A crash does not change whether a call counts as the retry of a failed one."""
 
 import asyncio
 import contextlib

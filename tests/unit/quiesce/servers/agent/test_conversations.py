@@ -1,4 +1,4 @@
-"""Which requests show that a turn has crossed between runs, in each API (W77)."""
+"""Which requests show that a turn has crossed between runs, in each API."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""A session cookie persists, although the loop knows its server only by name (W55)."""
+"""A session cookie persists, although the loop knows its server only by name."""
 
 import aiohttp
 import httpx

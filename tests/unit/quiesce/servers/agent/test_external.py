@@ -1,4 +1,4 @@
-"""An episode that executes outside its run continues from the saved model replies (W73)."""
+"""An episode that executes outside its run continues from the saved model replies."""
 
 import asyncio
 import contextlib

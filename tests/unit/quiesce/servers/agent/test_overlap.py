@@ -1,4 +1,4 @@
-"""Two runs of one rollout never execute at the same time (H31)."""
+"""Two runs of one rollout never execute at the same time."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Which prompts show that a run calls the model for another (W77)."""
+"""Which prompts show that a run calls the model for another."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""A rerun keeps its saved turns through a tool's outage, and reaches its fallback (W88)."""
+"""A rerun keeps its saved turns through a tool's outage, and reaches its fallback."""
 
 import asyncio
 import math

@@ -1,4 +1,4 @@
-"""In a job, a failed call waits, stops the job or reaches its agent, by its cause (W81 to W84)."""
+"""In a job, a failed call waits, stops the job or reaches its agent, by its cause."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The agent server: runs, journaling and replay, parking, and saved state (H5, H6, R3, R4, R7)."""
+"""The agent server: runs, journaling and replay, parking, and saved state (H5, R3, R4, R7)."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ async def test_a_closed_agent_starts_nothing_and_records_no_finish(tmp_path):
     assert not last_turn.done()
     assert not at_the_door.done()
     saved = await commit_agent(world, fence(1))
-    assert saved.finished == ()  # The loop has returned, but its finish is not recorded yet (H6).
+    assert saved.finished == ()  # The loop has returned, but its finish is not recorded yet.
     assert [line.rollout_id for line in saved.continuations] == ["p1_g0"]
     await world.release(fence(1))
     assert (await last_turn).status_code == (await at_the_door).status_code == 200

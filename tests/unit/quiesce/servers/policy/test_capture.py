@@ -1,4 +1,4 @@
-"""The tokens of every reply are captured, or its row records what is missing (W10-W12)."""
+"""The tokens of every reply are captured, or its row records what is missing."""
 
 from __future__ import annotations
 

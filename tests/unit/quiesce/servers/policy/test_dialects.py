@@ -1,4 +1,4 @@
-"""Small imitations of how real model servers respond to requests for tokens (W10, W12).
+"""Small imitations of how real model servers respond to requests for tokens.
 
 `make test-model-servers` tests against the real servers.
 """

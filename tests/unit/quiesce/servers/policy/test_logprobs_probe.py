@@ -1,4 +1,4 @@
-"""A policy server finds out which logprobs its model server reports (W91)."""
+"""A policy server finds out which logprobs its model server reports."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Rows retain the inputs that a forward pass needs in addition to token ids (T4)."""
+"""Rows retain the inputs that a forward pass needs in addition to token ids."""
 
 import json
 

@@ -118,7 +118,7 @@ def test_a_call_fails_if_its_row_cannot_be_written(tmp_path, monkeypatch, caplog
 @pytest.mark.parametrize("status", [400, 429, 500, 503])
 def test_upstream_errors_pass_through_and_are_not_recorded(tmp_path, status):
     async def main(policy):
-        # Some statuses make the policy server resend the request (W12).
+        # Some statuses make the policy server resend the request.
         policy.upstream.fail = [status] * (len(API.asks) + 1)
         answer = await policy.call(1)
         policy.upstream.fail = []

@@ -1,4 +1,4 @@
-"""A loop receives the same responses through quiesce as without it (W12, W15, W35-W37)."""
+"""A loop receives the same responses through quiesce as without it (W15, W35, W37)."""
 
 from __future__ import annotations
 

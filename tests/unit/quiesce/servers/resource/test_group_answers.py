@@ -1,4 +1,4 @@
-"""What a stateless tool logs of a group's calls, and what a repeated call then gets (F14.11)."""
+"""What a stateless tool logs of a group's calls, and what a repeated call then gets."""
 
 import asyncio
 from functools import partial

@@ -1,4 +1,4 @@
-"""The state of a question that an MCP tool asks. tests/environments uses the real SDK (W72)."""
+"""The state of a question that an MCP tool asks. tests/environments uses the real SDK."""
 
 import pytest
 from starlette.applications import Starlette

@@ -1,4 +1,4 @@
-"""Replay mode: a session is saved as the requests that built it (specs/adr/0018)."""
+"""Replay mode: a session is saved as the requests that built it."""
 
 from __future__ import annotations
 

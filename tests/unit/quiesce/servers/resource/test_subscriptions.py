@@ -1,4 +1,4 @@
-"""Endless event streams, which MCP clients open alongside their calls (W21)."""
+"""Endless event streams, which MCP clients open alongside their calls."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ async def begin(send: Any) -> None:
 async def test_a_request_from_a_tool_to_its_client_gets_method_not_found(
     tmp_path: Path, beside: bool
 ) -> None:
-    """The agent loop never receives the tool's request (W24)."""
+    """The agent loop never receives the tool's request."""
 
     server = ResourceServer("tools", Asks(beside=beside), mode="replay", root=tmp_path, token=TOKEN)
     marks = {wire.ROLLOUT: "p7", wire.RUN: "1.0", wire.LINEAGE: "0", wire.REQUEST: "r1"}

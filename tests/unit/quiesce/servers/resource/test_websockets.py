@@ -1,4 +1,4 @@
-"""WebSockets as HTTP calls (W70, W71). tests/agents has the clients that make these calls."""
+"""WebSockets as HTTP calls. tests/agents has the clients that make these calls."""
 
 import asyncio
 import contextlib
