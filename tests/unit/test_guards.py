@@ -21,7 +21,7 @@ GUARDS = (
 )
 # It starts a job's servers in simulated processes, and judges nothing.
 ADAPTER = REPOSITORY / "tests/simulation/jobs/machine.py"
-PUBLIC = {"quiesce", "quiesce.cli", "quiesce.gym", "quiesce.local", "quiesce.rollouts"}
+PUBLIC = {"quiesce", *(f"quiesce.{name}" for name in ("cli", "gym", "rollouts", "transfer_queue"))}
 
 
 def imported_by(path):
