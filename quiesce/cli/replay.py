@@ -83,7 +83,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--all", action="store_true", help="show every cause, and every rollout")
 
 
-def _run(arguments: argparse.Namespace) -> int:
+def execute(arguments: argparse.Namespace) -> int:
     """Run `quiesce replay`, and return its exit code."""
     try:
         # `check` is imported here so that a missing extra is reported before any work.

@@ -14,7 +14,7 @@ import pytest
 
 from quiesce import Engine
 from quiesce.checks.memory import MemoryParticipant
-from quiesce.cli import main
+from quiesce.cli import COMMANDS, main
 from quiesce.fsm.checking.explore import Check, ExplorationResult
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved
@@ -234,3 +234,8 @@ print(*sys.modules, file=sys.stderr)
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     heavy = {"quiesce.fsm.running.engine", "quiesce.cli.run", "httpx", "transitions"}
     assert not heavy & set(done.stderr.decode().split())
+
+
+@pytest.mark.parametrize("command", COMMANDS, ids=lambda command: command.name)
+def test_a_commands_module_can_execute_it(command) -> None:
+    assert callable(command.load().execute)
