@@ -135,7 +135,7 @@ class LineEncoder:
             tag=_dumps(dict(tag)),
             tokens=tokens,
             has_images=bool(row.get("image_ids")),
-            model=_dumps(model_of(row)) if partition == CAPTURE else "",
+            model=_dumps(model_of(upgraded("token row", row))) if partition == CAPTURE else "",
         )
         head = LineHead(partition, summary, list(bases), calls)
         record = {"key": key, "columns": columns, "packed": encoding.encode_columns(packed)}

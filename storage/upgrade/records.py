@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from itertools import dropwhile
-from operator import not_
 from typing import Any
 
 Plain = Mapping[str, Any]
 
-_MODEL_COLUMNS = {"model": "", "sampling": "{}", "logprobs_mode": ""}
+_UNKNOWN_MODEL = "(unknown)"  # An empty name would mean that the agent has named no model.
+_MODEL_COLUMNS = {"model": _UNKNOWN_MODEL, "sampling": "{}", "logprobs_mode": ""}
 _END_COLUMNS = {"end": "result", "error": "", "attempts": 1, "resampled": 0, "clock_lag_s": 0}
 _RESULT_MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back", "server_error")
 _ROW_MARKS = (
@@ -124,13 +123,8 @@ def token_row_with_model(call: Plain) -> Plain:
 
 
 def known_models(row: Plain) -> list[str]:
-    """Return the model of each call of a training row, except those that 0.2.0 may have captured.
-
-    Their empty name means that it is unknown, and not that the agent has named no model.
-    """
-    models: list[str] = json.loads(row.get("model", "[]"))
-    restored_at = max(row.get("restored_at", ()), default=0)
-    return [*dropwhile(not_, models[:restored_at]), *models[restored_at:]]
+    """Return the model of each call of a training row, except those that 0.2.0 has captured."""
+    return [name for name in json.loads(row.get("model", "[]")) if name != _UNKNOWN_MODEL]
 
 
 def training_row_with_marks(row: Plain) -> Plain:

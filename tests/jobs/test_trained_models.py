@@ -41,7 +41,7 @@ async def test_a_call_to_another_model_is_unchanged_and_is_no_turn(tmp_path, cap
     released, current = world.sink.rows.values()
     del released["model"]
     row = assemble([upgraded("token row", released), current], reply)
-    assert json.loads(row["model"]) == ["", "blue"]
+    assert json.loads(row["model"]) == ["(unknown)", "blue"]
 
 
 async def test_a_programs_judge_is_replayed_and_uses_up_no_turns(tmp_path):

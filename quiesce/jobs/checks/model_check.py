@@ -30,8 +30,8 @@ class ModelCheck:
     def add(self, rows: Iterable[Row]) -> None:
         for row in rows if self._unused else ():
             self._has_turns |= bool(row.get("turns"))
-            self._others |= _models(row, "other_models")
-            for model in _models(row, "model"):
+            self._others |= _other_models(row)
+            for model in set(known_models(row)):
                 self._unused = [name for name in self._unused if not matches(model, name)]
 
     def warn_of_unused(self) -> None:
@@ -61,8 +61,8 @@ class ModelCheck:
 
     def is_outdated(self, row: Row) -> bool:
         """Return whether a row has the tokens of an untrained model, or lacks a trained one's."""
-        lacks_turns = any(map(self.trained.includes, _models(row, "other_models")))
-        return lacks_turns or not all(map(self.trained.includes, _models(row, "model")))
+        lacks_turns = any(map(self.trained.includes, _other_models(row)))
+        return lacks_turns or not all(map(self.trained.includes, known_models(row)))
 
 
 def describe_mismatch(unused: Collection[str], called: Collection[str]) -> str:
@@ -89,5 +89,5 @@ def _has_versions_of_one(calls: Iterable[str], row: Row) -> bool:
     )
 
 
-def _models(row: Row, column: str) -> set[str]:
-    return set(json.loads(row.get(column, "[]")))
+def _other_models(row: Row) -> set[str]:
+    return set(json.loads(row.get("other_models", "[]")))

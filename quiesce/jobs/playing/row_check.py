@@ -16,6 +16,7 @@ from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.protocol import ends
 from quiesce.storage.upgrade import upgraded
+from quiesce.storage.upgrade.records import known_models
 
 _NO_LOGPROBS = "logprobs"  # in the column `missing`
 
@@ -86,7 +87,7 @@ class RowCheck:
         }
         probe = self._rl.settings.gives_tokens
         if self._gives_tokens is None and probe and (restored := names & self._restored):
-            self._gives_tokens = await probe(json.loads(rows[min(restored)]["model"])[0])
+            self._gives_tokens = await probe(next(iter(known_models(rows[min(restored)])), ""))
         if names and self._gives_tokens:
             self._sampled_again |= names
             await self._rl.sample_again(names, NO_TOKENS)

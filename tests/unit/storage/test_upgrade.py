@@ -1,6 +1,7 @@
 """The conversions that the folders in `tests/released` do not all reach."""
 
 import copy
+import json
 
 import msgspec
 import pytest
@@ -52,11 +53,10 @@ def test_a_damaged_record_raises_value_error():
         upgraded("journal", {"version": 2})
 
 
-@pytest.mark.parametrize(
-    ("restored_at", "known"), [([], ["", "", "judge"]), ([1], ["", "judge"]), ([1, 2], ["judge"])]
-)
-def test_only_unnamed_calls_from_before_a_restore_have_an_unknown_model(restored_at, known):
-    assert known_models({"model": '["", "", "judge"]', "restored_at": restored_at}) == known
+def test_only_a_converted_call_has_an_unknown_model():
+    old = upgraded("token row", {"choice_lengths": [1], "policy_version": 0})
+    row = {"model": json.dumps([old["model"], "", "judge"]), "restored_at": [2]}
+    assert known_models(row) == ["", "judge"]
 
 
 @pytest.mark.parametrize("codec", [msgspec.json, msgspec.msgpack])
