@@ -28,6 +28,8 @@ from quiesce.demo.processes import (
     is_healthy,
     signals_deferred,
 )
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.rollouts import read
 from quiesce.servers.http.listening import serving
 from quiesce.util.logs import counted
 
@@ -101,13 +103,16 @@ class Demo:
             for sample in samples:
                 self._say(f"  Rollout {sample['number']} earned {sample['result']['reward']:.3f}.")
         problems = await audit(options.tasks, samples, self._log)
+        turns = len(self._log.newest)
+        repeated = len(self._log.calls) - turns
+        if 0 < self._turns_at_risk <= repeated:
+            problems.append(f"The kills cost {repeated} turns, so no saved turn was restored.")
         if not problems:
-            turns = len(self._log.newest)
             self._say(f"Audit: {options.rollouts} rollouts were trained on once each.")
             self._say(f"  Their {turns} prompts, tokens and rewards equal a run without quiesce.")
             if self._turns_at_risk:
                 self._say(
-                    f"  The kills cost {counted(len(self._log.calls) - turns, 'turn')}. Starting "
+                    f"  The kills cost {counted(repeated, 'turn')}. Starting "
                     f"over from the checkpoints would have cost {self._turns_at_risk}."
                 )
         return problems
@@ -163,7 +168,8 @@ class Demo:
                     announced.add(sample)
                     self._say(f"  Rollout {sample} continues at turn {turn}.")
             is_midway = bool(calls) and EARLIEST_KILLED_TURN <= calls[-1].turn < options.turns
-            return kills < options.crashes and len(log.newest) >= due and is_midway
+            is_time = kills < options.crashes and len(log.newest) >= due and is_midway
+            return is_time and self._has_saved_turns()
 
         await self._until(lambda: is_due() or bool(self._job.exited()), "the rollouts")
         if self._job.exited():
@@ -180,6 +186,14 @@ class Demo:
             f"{counted(at_risk, 'turn')} that no checkpoint has."
         )
         return True
+
+    def _has_saved_turns(self) -> bool:
+        """Return whether a restart would have a rollout to continue."""
+        try:
+            saved = read(self._folder / trainer.JOB_FOLDER)
+            return any(history.turns and not history.finished for history in saved)
+        except (ValueError, OSError, SnapshotRejected):  # A save is replacing what was read.
+            return False
 
     async def _until(self, is_reached: Callable[[], bool], what: str) -> None:
         """Wait for a condition. Raises `DemoFailed` if a process fails or the time is up."""

@@ -61,7 +61,7 @@ NEW_PYTHON = ".venv-python/ready GYM_PYTHON=$(CURDIR)/.venv-python/bin/python"
 HALF = "--one-in 2"
 CONTAINERS = "quiesce/sandboxes/* tests/terminal/* requirements/terminal.txt"
 CAPTURE = "quiesce/servers/policy/* quiesce/models/*"
-NEMO_GYM = "quiesce/*nemo_gym* tests/nemo_gym/* tests/assembled/*"
+NEMO_GYM = "quiesce/*nemo_gym* tests/nemo_gym/* tests/assembled/* storage/upgrade/*"
 DEPENDENCIES = "pyproject.toml requirements/test.txt requirements/environments.mk"
 
 STEPS = (
@@ -86,7 +86,7 @@ STEPS = (
         skips=FULL,
         paths="*transfer_queue* fsm/tables/* fsm/checking/* participants/data_plane/* "
         "quiesce/demo/* tests/assembled/* tests/integration/* tests/examples/* examples/grpo/* "
-        "examples/ray_trainer.py requirements/full.txt",
+        "storage/upgrade/* examples/ray_trainer.py requirements/full.txt",
     ),
     Step(
         "demo",
@@ -204,7 +204,7 @@ STEPS = (
         paths="quiesce/sandboxes/* quiesce/sandboxes/program/* "
         "quiesce/sandboxes/backends/bubblewrap.py quiesce/sandboxes/backends/overlay.py "
         "quiesce/sandbox.py quiesce/jobs/programs.py tests/programs/* examples/programs/* "
-        "requirements/programs.txt requirements/npm.mk",
+        "quiesce/checks/program_check.py requirements/programs.txt requirements/npm.mk",
     ),
     Step(
         "test-stores",

@@ -111,7 +111,7 @@ class Quotes:
 
     def has_task_of(self, other: Quotes) -> bool:
         any_sample = {"generation": 0}
-        return self._run.task | any_sample == other._run.task | any_sample
+        return bool(self._run.task | any_sample == other._run.task | any_sample)
 
     def texts(self) -> tuple[str, ...]:
         return (*self._task, *self._replies, *self._outcome_texts)

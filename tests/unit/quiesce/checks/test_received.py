@@ -36,6 +36,14 @@ def test_an_endpoint_that_varies_by_itself_hides_no_other():
     assert "shop/pay" in received_difference(run("id-3"), undisturbed, ran_again=False)
 
 
+def test_an_id_in_a_body_hides_neither_its_other_fields_nor_a_missing_call():
+    undisturbed = [run(f'{{"id":{n},"item":"tea"}}') for n in (1, 2)]
+    assert not received_difference(run('{"id":3,"item":"tea"}'), undisturbed, ran_again=False)
+    lost = received_difference(run('{"id":3,"item":"LOST"}'), undisturbed, ran_again=False)
+    assert 'shop/add item="LOST" is 1, not 0' in lost
+    assert received_difference(run(""), undisturbed, ran_again=False)
+
+
 def test_a_new_path_counts_only_if_the_undisturbed_runs_agree_on_theirs():
     one, other, restored = (frozenset({ReceivedCall(f"GET shop/{n}", b"", "0.1")}) for n in "abc")
     assert not received_difference(restored, [one, other], ran_again=False)
