@@ -87,7 +87,8 @@ async def play_run(folder, bucket, *, rescore):
         f"--bucket {bucket} --api-key-env KEY --model-name policy-2 --trained-model policy* "
         "--sampling temperature=0.25 --no-call-retries --replay-effects "
         "--tool counter=tests.jobs.agents:counter --clock real --samples 2 --timeout 30m "
-        f"--max-turns {MAX_TURNS} --failed-reward -3 --con 1 --workers 2 --config keep_latest=7"
+        f"--max-turns {MAX_TURNS} --failed-reward -3 --concurrency 1 --workers 2 "
+        "--config keep_latest=7"
     ) + " --rescore" * rescore
     options = {"agent": ("--agent", "graded.py:play"), "env": {"KEY": "the-models-key"}}
     code, _, err = await asyncio.to_thread(folder.run, *line.split(), **options)
