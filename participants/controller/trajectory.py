@@ -55,7 +55,7 @@ def _generations_of(row: Row) -> Iterator[CapturedChoice]:
     """
     row = {name: _to_list(value) if name != PROMPT else value for name, value in row.items()}
     turns = row["turns"]
-    # Rows of earlier releases have no counts, so each of their calls must have one of each.
+    # Rows without counts, such as other servers write, have one prompt and one choice per call.
     choice_counts = row.get("choice_counts", [1] * turns)
     prompt_counts = row.get("prompt_counts", [1] * turns)
     lengths = row["choice_lengths"]
