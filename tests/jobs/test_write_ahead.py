@@ -661,9 +661,10 @@ async def test_readers_see_what_a_restore_would_find_in_the_log(model, tmp_path)
 
 async def test_a_failure_since_the_snapshot_still_counts(model, tmp_path):
     agent = partial(agents.fail_once, model=f"{model.url}/v1", folder=str(tmp_path))
-    async with job_in(tmp_path / "run", model, agent=agent) as job, playing(job, model):
+    given = {"agent": agent, "on_error": "retry"}
+    async with job_in(tmp_path / "run", model, **given) as job, playing(job, model):
         folder = crash(tmp_path / "run")
-    groups = await continued(folder, model, agent=agent)
+    groups = await continued(folder, model, **given)
     assert results(groups) == RESULTS
     assert [one.row["resampled"] for group in groups for one in group] == [1, 0, 1, 0]
 

@@ -32,6 +32,7 @@ from quiesce.query import inspection
 from quiesce.servers.http.listening import allowed_host, configure_tokenless_access
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.manifest import encode, file_counts
+from quiesce.util.errors import BadValue
 from quiesce.util.logs import logger, plain
 from tests.folders import root_with
 from tests.fresh import REPOSITORY
@@ -449,7 +450,7 @@ def test_an_error_is_printed_as_one_line(text: str, tried: Callable[[], None]) -
         refused,
         outcome.Unavailable(text),
         outcome.NotReleased(frozenset({text})),
-        outcome.BadValue(text, text),
+        BadValue(text, text),
         outcome.SnapshotRejected(text, text, text),
         outcome.RestoreFailed(text),
         outcome.InvariantError(text),
