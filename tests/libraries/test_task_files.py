@@ -286,7 +286,7 @@ def test_a_zero_counts_if_formulas_like_it_were_given_results(new_path, cell, fo
         sheet.write_formula(cell, formula, None, 0)
         sheet.write_formula("A3", "=6*7", None, 42)
     if is_read:
-        assert [task["answer"] for task in read(path)] == ["0", "42"]
+        assert [task["answer"] for task in read(path)] == [0, 42]
     else:
         with pytest.raises(TaskFileError, match=f"{cell} was never calculated"):
             read(path)
@@ -307,4 +307,4 @@ def test_a_result_of_zero_counts_only_in_a_calculated_workbook(new_path, mode):
         for name in old.namelist():
             content = old.read(name).replace(b'fullCalcOnLoad="1"', b"")
             new.writestr(name, content.replace(b'calcOnSave="0"', b""))
-    assert read(saved) == [{"answer": "1"}, {"answer": "0"}]
+    assert read(saved) == [{"answer": 1}, {"answer": 0}]

@@ -145,7 +145,8 @@ def main(folder: Path, *, short: bool) -> None:
         costs["trl alone"] = killed_without(alone, places)
     back = saved.attempt(from_step=FIRST_CHECKPOINT, last_step=FIRST_CHECKPOINT + 2)
     assert of("resumes", back)[0]["step"] == FIRST_CHECKPOINT
-    assert of("turn", back) == [], "its snapshot has the rollouts of the steps after it"
+    sampled = {event["step"] for event in of("turn", back)}
+    assert sampled == {FIRST_CHECKPOINT + 1, FIRST_CHECKPOINT + 2}, "later steps are sampled again"
 
     batches = sum(check_same(first, attempt) for run in (saved, alone) for attempt in run.attempts)
     print(f"{batches} batches are those of the undisturbed run: tokens, masks, advantages, loss")

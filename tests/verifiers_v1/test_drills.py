@@ -168,7 +168,8 @@ def test_a_wrong_configuration_is_named(env, monkeypatch):
 
 def test_another_release_is_refused_with_the_tested_requirement(monkeypatch):
     monkeypatch.delattr("verifiers.v1.types.SamplingConfig")  # as in verifiers 0.5
-    tested = (EXAMPLES / "verifiers/requirements.txt").read_text().split()[-1]
+    required = (EXAMPLES / "verifiers/requirements.txt").read_text().splitlines()
+    [tested] = [line for line in required if line.startswith("verifiers")]
     with pytest.raises(ValueError, match=re.escape(f"pip install '{tested}'")):
         quiesce.VerifiersAgent("piggy-bank")
 

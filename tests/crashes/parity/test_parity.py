@@ -20,7 +20,7 @@ from tests.harness.job import CONFIG
 
 pytestmark = pytest.mark.timeout(900)  # Without sampling, one test runs a hundred jobs.
 # The total turns of each plan's job. Its weights are a digest of rows, so new columns change these.
-ALL_TURNS = {"beside": 29, "ahead": 35, "by turns": 35}
+ALL_TURNS = {"beside": 36, "ahead": 35, "by turns": 37}
 TURNS = [(name, turn) for name, turns in ALL_TURNS.items() for turn in range(turns + 1)]
 CONFIGS = [
     evolve(CONFIG, drain=drain, release_at=release_at)

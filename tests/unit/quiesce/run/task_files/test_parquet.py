@@ -39,20 +39,38 @@ def parquet(table: pa.Table, **options) -> bytes:
         (pa.uuid(), uuid.UUID(int=1).bytes, "00000000-0000-0000-0000-000000000001"),
         (pa.dictionary(pa.int32(), pa.string()), "a", "a"),
         (pa.list_(pa.float64()), [1.5, float("nan"), None], [1.5, None, None]),
-        (pa.map_(pa.int32(), pa.date32()), [(1, date(2024, 1, 2))], {"1": "2024-01-02"}),
-        (
-            pa.large_list(pa.struct({"b": pa.binary(), "m": pa.map_(pa.string(), pa.int8())})),
-            [{"b": b"a", "m": [("k", 1)]}, None, {"b": None, "m": []}],
-            [{"b": "YQ==", "m": {"k": 1}}, None, {"b": None, "m": {}}],
-        ),
     ],
     ids=str,
 )
 def test_a_value_keeps_its_type_and_has_the_text_of_earlier_releases(files, kind, stored, value):
     table = pa.table({"v": pa.array([stored, None, stored] * 300, kind)})
     tasks = list(files.write("t.parquet", parquet(table)))
-    own = table.to_pylist(maps_as_pydicts="strict")
-    assert repr([task.fields for task in tasks]) == repr(own)
+    assert repr([task.fields for task in tasks]) == repr(table.to_pylist())
+    assert [task.as_json().fields["v"] for task in tasks] == [value, None, value] * 300
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "own", "value"),
+    [
+        (
+            pa.map_(pa.int32(), pa.date32()),
+            [(1, date(2024, 1, 2))],
+            {1: date(2024, 1, 2)},
+            {"1": "2024-01-02"},
+        ),
+        (
+            pa.large_list(pa.struct({"b": pa.binary(), "m": pa.map_(pa.string(), pa.int8())})),
+            [{"b": b"a", "m": [("k", 1)]}, None, {"b": None, "m": []}],
+            [{"b": b"a", "m": {"k": 1}}, None, {"b": None, "m": {}}],
+            [{"b": "YQ==", "m": {"k": 1}}, None, {"b": None, "m": {}}],
+        ),
+    ],
+    ids=["alone", "nested"],
+)
+def test_a_map_is_a_dict(files, kind, stored, own, value):
+    table = pa.table({"v": pa.array([stored, None, stored] * 300, kind)})
+    tasks = list(files.write("t.parquet", parquet(table)))
+    assert [task.fields["v"] for task in tasks] == [own, None, own] * 300
     assert [task.as_json().fields["v"] for task in tasks] == [value, None, value] * 300
 
 
