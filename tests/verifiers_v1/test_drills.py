@@ -94,6 +94,8 @@ def test_only_the_agents_own_timeout_gives_a_reward(stage, monkeypatch):
     monkeypatch.setattr(
         "verifiers.v1.rollout.Rollout.timeout", lambda self, _: self.trace.record_timeout(stage)
     )
+    # The timeout may come before the setup has written the file that is scored.
+    monkeypatch.setattr("notebook_env.NotebookTask.scoring_deferred", True)
     play = agent._play(NOTES["tasks"][0], SimpleNamespace(clocks_s=lambda: (0, 0)))
     if stage == "agent":
         assert "reward" in asyncio.run(play)
