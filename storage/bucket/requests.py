@@ -11,7 +11,7 @@ import errno
 import os
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -37,6 +37,7 @@ from obstore.store import (
     from_url,
 )
 
+from quiesce.storage.bucket.budget import ByteBudget
 from quiesce.storage.disk.paths import unexpanded
 from quiesce.storage.disk.tree import MAX_THREADS, run_parallel
 from quiesce.storage.format.manifest import LIMIT_BYTES
@@ -80,6 +81,13 @@ CONFLICT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
 _MAX_PIECES = 10_000  # S3's limit per object
 _WINDOW = 4  # pieces of one object in flight at a time
 
+# obstore ends a request after 30 s even while its bytes flow, and all requests share one link. So
+# large ones take turns, and get the time that a link of 0.12 MB/s needs. TCP still ends a
+# connection whose peer has been silent for 30 s.
+SMALL_BYTES = 256 << 10
+IN_FLIGHT_BYTES = 64 << 20
+TRANSFER_TIMEOUT = "10m"
+
 
 # -- creating a client -----------------------------------------------------------------------------
 # obstore reads only environment variables, so botocore is used to read the AWS profiles in ~/.aws,
@@ -111,11 +119,18 @@ def without_bulk_delete(store: ObjectStore) -> ObjectStore:
 
     By default, obstore deletes even a single S3 object with a bulk request.
     """
-    if not isinstance(store, S3Store):
+    return _with_config(store, disable_bulk_delete=True) if isinstance(store, S3Store) else store
+
+
+def _with_config(store: ObjectStore, **changes: Any) -> ObjectStore:
+    """Return a new client of a cloud store. It reads the environment again."""
+    if not isinstance(store, S3Store | GCSStore | AzureStore):
         return store
-    return S3Store(
+    create: Callable[..., ObjectStore] = type(store)
+    return create(
         prefix=store.prefix,
-        config={**store.config, "disable_bulk_delete": True},
+        # Passing a timeout in `client_options` would discard those that the environment sets.
+        config={**store.config, **changes},
         client_options=store.client_options,
         retry_config=store.retry_config,
         credential_provider=store.credential_provider,
@@ -256,6 +271,19 @@ def as_os_error(error: BaseException, store: ObjectStore, step: str, where: str)
 # -- requests --------------------------------------------------------------------------------------
 
 
+def _read_limited(client: ObjectStore, name: str, limit_bytes: int) -> bytes:
+    """Read an object, but stop after exceeding `limit_bytes`, since it may not fit in memory.
+
+    A truncated result is longer than the limit, so the code that uses it rejects it.
+    """
+    data = bytearray()
+    for piece in obstore.get(client, name):
+        data += piece
+        if len(data) > limit_bytes:
+            break
+    return bytes(data)
+
+
 @frozen
 class Object:
     """One entry of a listing. `modified_s` is in seconds since the epoch."""
@@ -279,11 +307,24 @@ class Bucket:
         self.name = redacted_url(place) if isinstance(place, str) else repr(place)
         try:
             self._store = create_client(place) if isinstance(place, str) else place
-            # Create this client now, because the environment may name another store later.
+            # Create these clients now, because the environment may name another store later.
             self._no_bulk = without_bulk_delete(self._store)
+            self._transfers = self._store  # A user's own client keeps its timeouts.
+            if isinstance(place, str):
+                self._transfers = _with_config(self._store, timeout=TRANSFER_TIMEOUT)
         except (BaseError, ValueError) as error:
             why = f"cannot use {self.name} as a bucket: {summarize_error(error)}"
             raise ValueError(why) from None
+        self._in_flight = ByteBudget(IN_FLIGHT_BYTES)
+
+    @contextlib.contextmanager
+    def _client_for(self, size_bytes: int) -> Iterator[ObjectStore]:
+        """Wait until so many more bytes may be in flight, and yield the client that moves them."""
+        if size_bytes <= SMALL_BYTES:
+            yield self._store
+            return
+        with self._in_flight.taking(size_bytes):
+            yield self._transfers
 
     @property
     def is_remote(self) -> bool:
@@ -344,7 +385,8 @@ class Bucket:
         """Send a create-only put, and return False if the store reports a conflict."""
         with self._translating_errors("create", name):
             try:
-                obstore.put(self._store, name, data, mode="create")
+                with self._client_for(len(data)) as client:
+                    obstore.put(client, name, data, mode="create")
             except (AlreadyExistsError, PreconditionError):
                 return False
             except (GenericError, NotImplementedError) as error:
@@ -382,7 +424,7 @@ class Bucket:
         """
         try:
             with self._translating_errors("read", name):
-                return self._read_limited(name, LIMIT_BYTES)
+                return _read_limited(self._store, name, LIMIT_BYTES)
         except FileNotFoundError:
             return None
         except PermissionError:
@@ -392,18 +434,6 @@ class Bucket:
                 if last not in self.names(folder):
                     return None
             raise
-
-    def _read_limited(self, name: str, limit_bytes: int) -> bytes:
-        """Read an object, but stop after exceeding `limit_bytes`, since it may not fit in memory.
-
-        A truncated result is longer than the limit, so the code that uses it rejects it.
-        """
-        data = bytearray()
-        for piece in obstore.get(self._store, name):
-            data += piece
-            if len(data) > limit_bytes:
-                break
-        return bytes(data)
 
     def names(self, folder: str) -> dict[str, Object]:
         """Return all objects below `folder`, by relative name."""
@@ -422,19 +452,23 @@ class Bucket:
             if size_bytes <= PIECE_BYTES:  # One request, where a multipart upload takes three.
                 data = b"".join(content)
                 try:
-                    obstore.put(self._store, name, data)
+                    with self._client_for(size_bytes) as client:
+                        obstore.put(client, name, data)
                 except AlreadyExistsError:  # 409 means that an earlier try is still in flight.
                     if not self.create(name, data):
                         raise
                 return
             piece = max(PIECE_BYTES, -(-size_bytes // _MAX_PIECES))
-            obstore.put(self._store, name, content, chunk_size=piece, max_concurrency=_WINDOW)
+            with self._client_for(min(size_bytes, piece * _WINDOW)) as client:
+                obstore.put(client, name, content, chunk_size=piece, max_concurrency=_WINDOW)
 
     def download(self, name: str, size_bytes: int) -> Iterator[bytes]:
         """Yield an object's content, fetching pieces in parallel. Raises FileNotFoundError."""
         with self._translating_errors("download", name):
             if size_bytes <= PIECE_BYTES:
-                yield self._read_limited(name, size_bytes)
+                with self._client_for(size_bytes) as client:
+                    content = _read_limited(client, name, size_bytes)
+                yield content
                 return
             pieces = [
                 partial(self.read_range, name, begin, min(begin + PIECE_BYTES, size_bytes))
@@ -445,8 +479,8 @@ class Bucket:
 
     def read_range(self, name: str, begin: int, end: int) -> bytes:
         """Return a range of an object. Raises FileNotFoundError."""
-        with self._translating_errors("download", name):
-            return bytes(obstore.get_range(self._store, name, start=begin, end=end))
+        with self._translating_errors("download", name), self._client_for(end - begin) as client:
+            return bytes(obstore.get_range(client, name, start=begin, end=end))
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring missing ones.
