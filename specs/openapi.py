@@ -18,6 +18,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.servers.agent.server import AgentServer
 from quiesce.servers.hold.routes import Route
 from quiesce.servers.http.asgi import STATUS
+from quiesce.servers.http.limits import STATE_BYTES
 from quiesce.servers.policy.server import PolicyServer
 from quiesce.servers.resource.server import ResourceServer
 
@@ -109,7 +110,7 @@ def _operation(
     }
     if message is not None:
         made["requestBody"] = {"required": True, "content": _json(message)}
-    if route is not None:
+    if route is not None and route.limit_bytes != STATE_BYTES:
         made["x-body-limit-bytes"] = route.limit_bytes
     return made
 

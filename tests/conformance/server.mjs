@@ -203,7 +203,7 @@ async function answer(request) {
   if (request.headers["content-type"] !== "application/json") {
     throw new Refused(415, "not_json", "send application/json");
   }
-  const message = read(await bodyOf(request, route["x-body-limit-bytes"]), route);
+  const message = read(await bodyOf(request, route["x-body-limit-bytes"] ?? Infinity), route);
   return operations[request.url.split("/").pop()]?.(message) ?? report();
 }
 

@@ -110,11 +110,20 @@ class CodecThatMissesBonus(Codec):
         return super().export_session(rollout_id)
 
 
+class LargeCodec(Codec):
+    def export_session(self, rollout_id):
+        return [super().export_session(rollout_id), "x" * (65 << 20)]
+
+    def import_session(self, rollout_id, state):
+        super().import_session(rollout_id, state[0])
+
+
 codec = Codec(totals)
 codec_that_misses_bonus = CodecThatMissesBonus(totals)
 async_codec = AsyncCodec(totals)
 puzzle_codec = Codec(puzzles)
 async_puzzle_codec = AsyncCodec(puzzles)
+large_puzzle_codec = LargeCodec(puzzles)
 
 
 def terminate_child(task):

@@ -23,9 +23,7 @@ from quiesce.participants.gym.protocol.log_keys import (
     unlogged_change_key,
 )
 from quiesce.participants.gym.protocol.wire import UNCERTAIN_SESSION, RunReply, RunRequest
-from quiesce.servers.http.limits import CALL_BYTES
 
-MAX_JOURNAL_CHARS = CALL_BYTES // 2  # Its request also has the task, and escapes its quotes.
 BATCH_CHARS = 1 << 20  # of the sessions that are sent to a tool together
 
 
@@ -87,11 +85,10 @@ class LoggedJournals:
         return evolve(request, logged=await self._text_of(key)) if key else request
 
     async def _text_of(self, key: str) -> str:
-        """Return the lines of a journal or a session, or "" if they are lost or too long."""
+        """Return the lines of a journal or a session, or "" if they are lost."""
         with contextlib.suppress(OSError, RowsDamaged):
             if row := self._plane.index.rows[JOURNAL].get(key):
-                text = await self._plane.journal_text(row)
-                return text if len(text) <= MAX_JOURNAL_CHARS else ""
+                return await self._plane.journal_text(row)
         return ""
 
     def ahead_of(self, found: Found, ledger: RolloutLedger) -> list[LedgerEntry]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 from quiesce.util.strict import MAX_NESTING
 
 MIB = 1 << 20
@@ -16,7 +18,10 @@ IDLE_TIMEOUT_S = 75
 
 MESSAGE_BYTES = 1 * MIB  # a control message
 LISTS_BYTES = 64 * MIB  # a control message that lists rollouts
-CALL_BYTES = 64 * MIB  # POST /run, a model call, a tool call
+CALL_BYTES = 64 * MIB  # a model call or a tool call
+# A request that brings a rollout's journal or session. A limit would decide what is restored, and
+# protect nothing: the caller is admitted before the body is read, and may send pickles.
+STATE_BYTES = sys.maxsize
 ROW_BYTES = 128 * MIB  # a token-capture row: some three million tokens with their logprobs
 NESTING = MAX_NESTING  # the depth of nested lists and objects; a snapshot cannot hold more
 

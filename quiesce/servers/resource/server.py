@@ -240,10 +240,10 @@ class ResourceServerCore(Part[ResourceSession]):
         extra = {
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
             recovery.RECALL: self._recovery_cache.route,
-            recovery.LOGGED: Route(recovery.Logged, self._cache_logged, limits.LISTS_BYTES),
+            recovery.LOGGED: Route(recovery.Logged, self._cache_logged, limits.STATE_BYTES),
             recovery.INVENTORY: inventory_route(self._inventory),
             branching.LOOKUP: Route(branching.Lookup, self._lookup, response_type=branching.Copy),
-            branching.OFFER: Route(branching.Offer, self._offer, limits.LISTS_BYTES),
+            branching.OFFER: Route(branching.Offer, self._offer, limits.STATE_BYTES),
         }
         serve: App = self._serve
         if settings.models:

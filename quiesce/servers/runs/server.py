@@ -252,7 +252,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._run_admission.check(request, NO_RUN_TOKEN)  # before the body is read (W13)
         what = "the body of /run"
         self.gate.receive_context(request.headers)
-        run_request = await read_message(request, wire.RunRequest, what, limits.CALL_BYTES)
+        run_request = await read_message(request, wire.RunRequest, what, limits.STATE_BYTES)
         if (
             recovery.REPEAT in request.headers
             and run_request.rollout_id not in self._rollouts.entries
