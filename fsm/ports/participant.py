@@ -376,8 +376,8 @@ class Participant:
             took much longer for theirs (H11).
         belongs_to_checkpoint: Whether a `Job` restores its state as of the trainer's checkpoint, so
             that a step that is trained again does not count twice. By default it does, unless
-            the participant has hooks that pause it. A cache sets False, and comes back as of the
-            newest snapshot.
+            the participant has hooks that pause it or is called by "gym". A cache sets False, and
+            comes back as of the newest snapshot, while the rollouts continue from the log.
     """
 
     name: str

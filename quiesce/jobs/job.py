@@ -41,6 +41,7 @@ from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.checkpoint_state import (
     CheckpointState,
     belongs_to_checkpoint,
+    is_shared_state,
 )
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import CheckpointWarning
@@ -233,8 +234,9 @@ class Job:
         ]
         self._copying_states = asyncio.Lock()
         specs = server_specs(
-            # Other participants would come back older than the rollouts.
-            may_use_log=can_hold_log(self._store) and data_plane is None and not self._participants,
+            may_use_log=can_hold_log(self._store)
+            and data_plane is None
+            and not any(map(is_shared_state, self._participants)),
             max_masked=max_masked,
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
             workers=_at_least(1, "workers", workers), trained_models=trained.names,
@@ -675,7 +677,9 @@ class Job:
             side_rollouts = SideRollouts(source.rl, self._concurrency, source.row_check)
             stack.push_async_callback(side_rollouts.stop)
             await side_rollouts.start(self._step)
-            await stack.enter_async_context(runtime.writing_ahead(engine, source.rl.log))
+            await stack.enter_async_context(
+                runtime.writing_ahead(engine, source.rl.log, has_cache=bool(self._participants))
+            )
             async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices
             ):

@@ -28,6 +28,7 @@ from quiesce.participants.controller.evidence import FailureEvidence
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.rollouts import read
+from quiesce.servers.http.limits import CALL_BYTES
 from quiesce.storage.journal.journal import STEP
 from quiesce.storage.parts.shared_log import SEGMENT_BYTES
 from tests.jobs import agents, timed_agents
@@ -373,7 +374,7 @@ async def test_without_the_log_a_judges_repeated_call_is_marked(model, tmp_path,
     tools = {agents.TOOL: quiesce.Tool(agents.group_judge, mode="stateless", reads=reads)}
     more = judge_options(model, tmp_path) | {"tools": tools, "workers": 1}
     async with (
-        job_in(tmp_path / "run", model, participants=[Counter()], **more) as job,
+        job_in(tmp_path / "run", model, participants=[Paused()], **more) as job,
         playing(job, model, holds=lambda _, turn: turn == 1, held=0, tasks=TASKS[:1]) as play,
     ):
         await until(lambda: judge_calls(tmp_path) == 4)
@@ -389,7 +390,7 @@ async def test_without_the_log_a_judges_repeated_call_is_marked(model, tmp_path,
             [group] = await play
         answer(tmp_path)
     if victim == "job":
-        [group] = await continued(folder, model, tasks=TASKS[:1], participants=[Counter()], **more)
+        [group] = await continued(folder, model, tasks=TASKS[:1], participants=[Paused()], **more)
     assert [one.uncertain_session for one in group] == [False, *[not reads] * 3]
 
 
@@ -501,7 +502,7 @@ async def test_a_first_save_that_aborts_is_tried_again(model, tmp_path, monkeypa
 @pytest.mark.parametrize("unlogged", [None, "participant", "bucket"])
 async def test_snapshots_are_rare_only_if_the_log_has_all_work(model, tmp_path, unlogged):
     has_log = unlogged is None
-    participants = [Counter()] if unlogged == "participant" else []
+    participants = [Cache()] if unlogged == "participant" else []
     more = {"config": {"max_lost_share": 0.99}, "participants": participants}
     store = tmp_path / "run"
     if unlogged == "bucket":
@@ -525,6 +526,41 @@ async def log_much(task, *, model):
 def job_that_logs_much(folder, model, **more):
     agent = partial(log_much, model=f"{model.url}/v1")
     return job_in(folder, model, agent=agent, tools={}, group_size=1, **more)
+
+
+@pytest.fixture
+def _no_save_for_space(monkeypatch):
+    monkeypatch.setattr("quiesce.participants.data_plane.log_tail.SEGMENT_BYTES", 1 << 40)
+
+
+async def add_up_after_much(task, *, model):
+    quiesce.step(lambda: os.urandom(CALL_BYTES // 2 + 1).hex())()
+    return await agents.add_up(task, model=model)
+
+
+@pytest.mark.usefixtures("_no_save_for_space")
+async def test_a_journal_that_is_larger_than_any_call_continues(model, tmp_path):
+    given = {"agent": partial(add_up_after_much, model=f"{model.url}/v1"), "group_size": 1}
+    job = job_in(tmp_path / "run", model, **given)
+    async with job, playing(job, model, held=1, tasks=TASKS[:1]):
+        folder = crash(tmp_path / "run")
+    assert results(await continued(folder, model, tasks=TASKS[:1], **given)) == [RESULTS[0][:1]]
+    assert model.repeated == set()
+
+
+@pytest.mark.usefixtures("_no_save_for_space")
+async def test_a_session_that_is_larger_than_any_call_comes_back(model, tmp_path):
+    given = puzzle_options(model, tmp_path, "large_puzzle_codec") | {"group_size": 1}
+    job = job_in(tmp_path / "run", model, **given)
+    async with job, playing(job, model, held=1, tasks=TASKS[:1]):
+        await until(lambda: any(map(ends_large_line, logs_of(tmp_path / "run"))))
+        folder = crash(tmp_path / "run")
+    assert results(await continued(folder, model, tasks=TASKS[:1], **given)) == [[{"reward": 1.0}]]
+    assert ((tmp_path / "draws").read_text(), model.repeated) == ("drawn\n", set())
+
+
+def ends_large_line(log):
+    return any(len(line) > CALL_BYTES for line in log.read_bytes().split(b"\n")[:-1])
 
 
 def wait_an_hour(auto, *_):
@@ -898,7 +934,7 @@ async def test_turns_from_weights_that_no_snapshot_knows_are_marked_if_those_are
 async def test_lost_weights_are_marked_if_those_of_the_checkpoint_were_never_sent(
     model, tmp_path, participants
 ):
-    more = {"participants": [Counter() for _ in participants]}
+    more = {"participants": [Paused() for _ in participants]}
     async with job_in(tmp_path / "run", model, **more) as job:
         async with job.new_weights():
             pass
@@ -1051,19 +1087,41 @@ async def test_a_participant_that_belongs_to_the_checkpoint_counts_each_step_onc
         assert steps.trained == [1]
 
 
-class Counter(quiesce.Participant):
-    name = "counter"
+class Cache(Steps):
     belongs_to_checkpoint = False
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("obstacle", ["participant", "judge with replicas", "shared state"])
+async def test_a_cache_comes_from_the_snapshot_and_the_rollouts_from_the_log(model, tmp_path):
+    cache = Cache()
+    async with job_in(tmp_path / "run", model, participants=[cache]) as job:
+        cache.trained.append("saved")
+        await job.save()
+        cache.trained.append("lost")
+        async with playing(job, model):
+            folder = crash(tmp_path / "run")
+    assert results(await continued(folder, model, participants=[cache])) == RESULTS
+    assert (cache.trained, model.repeated) == (["saved"], set())
+
+
+class Paused(quiesce.Participant):
+    name = "paused"
+
+    async def prepare(self, attempt):
+        pass
+
+
+class Called(quiesce.Participant):
+    name = "called"
+    called_by = frozenset({"gym"})
+
+
+@pytest.mark.parametrize("obstacle", [Paused, Called, "judge with replicas", "shared state"])
 async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
     model, tmp_path, obstacle
 ):
     more = {}
-    if obstacle == "participant":
-        more["participants"] = [Counter()]
+    if callable(obstacle):
+        more["participants"] = [obstacle()]
     elif obstacle == "judge with replicas":
         judge = quiesce.Tool(agents.counter, mode="stateless", replicas=2)
         more["tools"] = {agents.TOOL: agents.counter, "judge": judge}

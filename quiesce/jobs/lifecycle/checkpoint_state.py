@@ -41,11 +41,17 @@ PAUSE_HOOKS = ("pause", "prepare", "drain", "renew", "fence", "take_over", "leav
 LATER = "later_checkpoints"  # the fact with the facts of the checkpoints that are being written
 
 
+def is_shared_state(participant: Participant) -> bool:
+    """Return whether rollouts change this participant, so that both must return to one moment."""
+    is_paused = any(overridden_hook(participant, hook) for hook in PAUSE_HOOKS)
+    return is_paused or "gym" in participant.called_by
+
+
 def belongs_to_checkpoint(participant: Participant) -> bool:
     """Return whether a restart takes this participant back to the trainer's checkpoint."""
     check(participant)
     if participant.belongs_to_checkpoint is None:
-        return not any(overridden_hook(participant, hook) for hook in PAUSE_HOOKS)
+        return not is_shared_state(participant)
     return participant.belongs_to_checkpoint
 
 

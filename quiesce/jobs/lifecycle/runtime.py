@@ -214,13 +214,16 @@ class Runtime:
 
     @contextlib.asynccontextmanager
     async def writing_ahead(
-        self, engine: JobEngine, ledger: LedgerLog | None
+        self, engine: JobEngine, ledger: LedgerLog | None, *, has_cache: bool = False
     ) -> AsyncIterator[None]:
-        """Take the snapshot that the tail continues, and log the ledger in the block (F14)."""
+        """Take the snapshot that the tail continues, and log the ledger in the block (F14).
+
+        With `has_cache`, saves stay frequent, because only they have that participant's state.
+        """
         if ledger is None:
             yield
             return
-        engine.logs_all_work = self._logs_all_work
+        engine.logs_all_work = None if has_cache else self._logs_all_work
         engine.tail_outgrown = ledger.tail_outgrown
         engine.listen(ledger.note_outcome)
         await self.gym.restore_logged_sessions()
