@@ -158,17 +158,18 @@ class StepMarks:
                 for name in (self._name, self._stamps_name):
                     with contextlib.suppress(FileExistsError):  # The process of a step has made it.
                         durable.close(durable.create_file(name, folder))
-            self._write(folder, self._name, line, syncs=syncs)
-            stamp = _stamp(self._identity(folder), self._beginning)
-            self._write(folder, self._stamps_name, stamp, syncs=syncs)
+            self._write(folder, self._name, line)
+            self._write(folder, self._stamps_name, _stamp(self._identity(folder), self._beginning))
+            if syncs:  # This comes last, so that a kill during it leaves no line without a stamp.
+                for name in (self._name, self._stamps_name):
+                    with durable.closing(durable.append_to(name, folder)) as file:
+                        os.fsync(file)
         _remove_old_files(self._root)
 
     @staticmethod
-    def _write(folder: int, name: str, line: bytes, *, syncs: bool = False) -> None:
+    def _write(folder: int, name: str, line: bytes) -> None:
         with durable.closing(durable.append_to(name, folder)) as file:
             durable.write_all(file, line, name)
-            if syncs:
-                os.fsync(file)
 
     def _identity(self, folder: int) -> bytes:
         """Return what tells the file from a copy. Other hosts have other device numbers."""

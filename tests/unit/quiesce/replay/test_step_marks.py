@@ -1,6 +1,7 @@
 """Only the folder in which a run has noted its calls shows how far its sessions got."""
 
 import subprocess
+import sys
 import time
 
 import pytest
@@ -74,3 +75,12 @@ def test_a_disk_knows_nothing_of_the_sessions_that_a_rerun_has_opened_elsewhere(
 def test_a_rerun_that_skips_its_steps_keeps_their_sessions(tmp_path, marks):
     assert not restored(tmp_path / "job", journal(1), RERUN).forbids_new_step
     assert not restored(tmp_path / "job", journal(1, RERUN)).forbids_new_step
+
+
+def test_a_kill_during_an_fsync_leaves_a_step_with_a_key_repeatable(tmp_path, marks, monkeypatch):
+    marks.add_key(2, "a" * 32, "b" * 16)
+    time.sleep(0.02)
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr("os.fsync", sys.exit)
+        marks.add(2)
+    assert restored(tmp_path / "job", journal(1)).take_key(2, "b" * 16) == "a" * 32
