@@ -264,7 +264,9 @@ def _check_step_log(root: Path, rollouts: dict[str, Any]) -> None:
         played = [one for one in rollouts.values() if one["step"] == step]
         assert score["rollouts"] == len(played)
         if not any(one.get("error") for one in played):
-            assert math.isclose(score["mean"], statistics.mean(one["reward"] for one in played))
+            # A report scores first tries, so a failure counts although it was sampled again.
+            rewards = [0 if one["row"].get("resampled") else one["reward"] for one in played]
+            assert math.isclose(score["mean"], statistics.mean(rewards))
 
 
 def _check_rollout(rollout: dict[str, Any], task: dict[str, Any], turns: int) -> None:
