@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from functools import reduce
 from typing import Any
 
 import msgspec
@@ -56,17 +55,20 @@ def name_in(record: Mapping[str, Any]) -> str:
 
 def decode_history(record: Mapping[str, Any], before: LocalHistory | None = None) -> LocalHistory:
     """Decode a stored history, or a part that continues `before`. Raises ValueError."""
+    return _joined(before, _decoded(record, before))
+
+
+def _joined(before: LocalHistory | None, later: LocalHistory) -> LocalHistory:
+    return later if before is None else before.followed_by(later)
+
+
+def _decoded(record: Mapping[str, Any], before: LocalHistory | None) -> LocalHistory:
+    """Build a history, or an addition to one, from its stored JSON record."""
 
     def earlier_entries() -> Any:
         return encode_journal(before.journal, binary=True)["entries"] if before else ()
 
-    history = _decoded(local_histories.with_journal(record, earlier_entries))
-    return history if before is None else before.followed_by(history)
-
-
-def _decoded(record: Mapping[str, Any]) -> LocalHistory:
-    """Build a history, or an addition to one, from its stored JSON record."""
-    stored = msgspec.convert(record, _Stored)
+    stored = msgspec.convert(local_histories.with_journal(record, earlier_entries), _Stored)
     return LocalHistory(
         stored.group, stored.member, stored.task, decode_journal(stored.journal, (stored.kept, 0)),
         stored.states, stored.labels, stored.restores, stored.started_over,
@@ -132,17 +134,17 @@ class StoredHistories:
 
     def _read(self, saved: SavedPart) -> None:
         """Load a snapshot's history parts and join them, so that the next save can share them."""
-        in_order = _in_order(saved.located(PARTS))
-        located = [(_Part(part.number, _decoded(part.history)), at) for part, at in in_order]
-        for part, _ in located:
-            self._parts.setdefault(part.history.name, []).append(part)
-        self.histories = {
-            name: reduce(LocalHistory.followed_by, (part.history for part in parts))
-            for name, parts in self._parts.items()
-        }
-        self._restored = RestoredRecords(
-            saved, PARTS, {piece.key: (piece, at) for piece, at in located}
-        )
+        histories: dict[str, LocalHistory] = {}
+        shared = {}
+        for stored, location in _in_order(local_histories.located_parts(saved, PARTS)):
+            before = histories.get(name := name_in(stored.history))
+            part = _Part(stored.number, _decoded(stored.history, before))
+            histories[name] = _joined(before, part.history)
+            if location is not None:
+                self._parts.setdefault(name, []).append(part)
+                shared[part.key] = part, location
+        self.histories = histories
+        self._restored = RestoredRecords(saved, PARTS, shared)
 
 
 def _in_order(records: Iterable[tuple[Any, Any]]) -> list[tuple[_StoredPart, Any]]:
@@ -171,12 +173,5 @@ def read(saved: SavedPart) -> tuple[StoredHistories, Schedule]:
     """
     stored = StoredHistories()
     schedule = strict.read(Schedule, saved.document(SCHEDULE), f"{SCHEDULE}.json")
-    if (converted := local_histories.parts_in(saved)) is None:
-        stored._read(saved)
-        return stored, schedule
-    histories: dict[str, LocalHistory] = {}  # The next snapshot can share none of their parts.
-    for part, _ in _in_order((record, None) for record in converted):
-        name = name_in(part.history)
-        histories[name] = decode_history(part.history, histories.get(name))
-    stored.histories = histories
+    stored._read(saved)
     return stored, schedule

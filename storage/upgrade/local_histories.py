@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from quiesce.fsm.ports.store import SavedPart
+from quiesce.fsm.ports.store import Location, SavedPart
 
 Entry = dict[str, Any]  # in the form of a stored journal, with binary bodies as bytes
 _BASE = "x-quiesce-base"
@@ -44,14 +44,18 @@ class _Part(Struct):
     sessions: dict[str, _Session] = {}
 
 
-def parts_in(saved: SavedPart) -> list[Any] | None:
-    """Return the numbered parts of an old snapshot's histories, or None for a newer snapshot."""
+def located_parts(saved: SavedPart, name: str) -> Iterable[tuple[Any, Location | None]]:
+    """Return the numbered parts of the histories, which a present snapshot has under `name`.
+
+    An old part has no location, because the next snapshot cannot share it.
+    """
     files = [file.path.rpartition("/")[2] for file in saved.files()]
     if any(file.startswith("history_parts") for file in files):
-        return list(saved.records("history_parts"))
+        return [(part, None) for part in saved.records("history_parts")]
     if any(file.startswith("histories") for file in files):
-        return [{"number": 0, "history": _as_part(whole)} for whole in saved.records("histories")]
-    return None
+        histories = map(_as_part, saved.records("histories"))
+        return [({"number": 0, "history": history}, None) for history in histories]
+    return saved.located(name)
 
 
 def _as_part(history: Any) -> dict[str, Any]:
