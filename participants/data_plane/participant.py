@@ -362,7 +362,7 @@ class DataPlanePart(Participant):
                     partition, {row.key: chunks_of(row.packed) for row in records}
                 )
         self._tokens.adopt(self._references.chunks.values())
-        # Rows from earlier releases hold full prompts, so write them again instead of sharing.
+        # Without a file of token ids, rows hold full prompts, so they are written again.
         return {**locations, TOKENS: saved.chunk_locations} if saved.has(TOKENS) else {}
 
     def _note_restored(

@@ -6,7 +6,7 @@ import contextlib
 import json
 import tempfile
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import filterfalse
 from typing import Any, TypeVar, cast
@@ -19,10 +19,10 @@ from quiesce.participants.data_plane import encoding
 from quiesce.participants.data_plane.log_lines import index_name
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import TRAIN, Tag
-from quiesce.participants.data_plane.saved_log import SavedRowLog, converted_rows
+from quiesce.participants.data_plane.saved_log import SavedRowLog, rows_in
 from quiesce.participants.data_plane.tokens import Chunk
 from quiesce.storage.parts.part import SavedFolder, has_records, reject
-from quiesce.storage.upgrade.files import positions_name
+from quiesce.storage.upgrade.files import RowLog, row_log
 from quiesce.util.jsontext import loads
 from quiesce.util.logs import logger
 from quiesce.util.strict import BadInput, read
@@ -79,16 +79,18 @@ class SavedRows:
         self.chunk_locations: dict[str, Location] = {}
 
     def has(self, name: str) -> bool:
-        """Return whether the snapshot has a data plane file with this name, such as a partition's.
-
-        Snapshots of earlier releases lack the file of shared token ids.
-        """
+        """Return whether the snapshot has a data plane file with this name, such as a partition."""
         return has_records(self.saved, name)
 
     @property
     def is_logged(self) -> bool:
         """Whether the rows are in segments of a row log (F12)."""
-        return self.has(index_name(TRAIN)) or self.has(positions_name(TRAIN))
+        return self._open_log is not None
+
+    @cached_property
+    def _open_log(self) -> Callable[[], RowLog] | None:
+        present = (lambda: self.log) if self.has(index_name(TRAIN)) else None
+        return row_log(cast("SavedFolder", self.saved), self.has, present)
 
     @cached_property
     def log(self) -> SavedRowLog:
@@ -114,13 +116,9 @@ class SavedRows:
                 )
         return damaged
 
-    def _logged(self, partition: str) -> Iterator[tuple[RowRecord, Location]]:
-        if self.has(index_name(TRAIN)):
-            rows = self.log.rows(partition)
-        else:
-            rows = converted_rows(cast("SavedFolder", self.saved), partition)
+    def _logged(self, log: RowLog, partition: str) -> Iterator[tuple[RowRecord, Location]]:
         with self._reading_log():
-            for key, tag, row, location in rows:
+            for key, tag, row, location in rows_in(log, partition):
                 yield RowRecord.of(key, loads(tag), row), location
 
     @contextlib.contextmanager
@@ -138,8 +136,8 @@ class SavedRows:
 
     def located(self, partition: str) -> Iterator[tuple[RowRecord, Location]]:
         """Yield each record of a partition, with its location in the snapshot's files."""
-        if self.is_logged:
-            yield from self._logged(partition)
+        if self._open_log is not None:
+            yield from self._logged(self._open_log(), partition)
             return
         for number, (data, location) in enumerate(self.saved.located(partition), 1):
             what = f"{partition}.jsonl, line {number}"

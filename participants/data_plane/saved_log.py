@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import groupby
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -26,9 +26,7 @@ from quiesce.participants.data_plane.row_index import LoggedRow, read_with_sourc
 from quiesce.storage.format import names
 from quiesce.storage.parts.part import SavedFolder, has_records
 from quiesce.storage.parts.shared_log import LogSegment, Place, scan_saved
-from quiesce.storage.upgrade import files
-
-T = TypeVar("T")
+from quiesce.storage.upgrade.files import RowLog
 
 
 class SavedRow(NamedTuple):
@@ -97,33 +95,23 @@ class SavedRowLog:
 
     def lines(self, ids: Iterable[str]) -> dict[str, ParsedLine]:
         """Return those of these lines that are intact, and all that they are built from."""
-        return self._read(list(filter(None, map(self._resolve, ids))))
-
-    def _read(self, rows: list[LoggedRow]) -> dict[str, ParsedLine]:
+        rows = list(filter(None, map(self._resolve, ids)))
         return read_with_sources(lambda name: self._saved.open_file(name)[0], rows)
 
-    def rows(self, partition: str) -> Iterator[SavedRow]:
-        for run in _by_run(self.index[partition].items()):
-            logged = [line for line, _ in run]
-            rows = decode_rows(self._read(logged), [line.id for line in logged])
-            for (line, location), row in zip(run, rows, strict=True):
-                yield SavedRow(line.summary.key, line.summary.tag, row, location)
+    def listed(self, partition: str) -> Iterator[tuple[str, str, str, Location]]:
+        """Yield each row's key, the id of its line, its tag and the location of its record."""
+        for key, (line, location) in self.index[partition].items():
+            yield key, line.id, line.summary.tag, location
 
 
-def _by_run(items: Iterable[tuple[str, T]]) -> Iterator[list[T]]:
-    """Group values by the run in their keys, because the rows of a run share their tokens."""
+def rows_in(log: RowLog, partition: str) -> Iterator[SavedRow]:
+    """Yield a partition's rows run by run, because the rows of a run share their tokens."""
 
-    def run_of(item: tuple[str, T]) -> str:
-        return item[0].partition("/")[0]
+    def run_of(listed: tuple[str, str, str, Location]) -> str:
+        return listed[0].partition("/")[0]
 
-    for _, group in groupby(sorted(items, key=run_of), run_of):
-        yield [value for _, value in group]
-
-
-def converted_rows(saved: SavedFolder, partition: str) -> Iterator[SavedRow]:
-    """Yield the rows of a log that has no index of its lines' digests."""
-    log = files.RowsByPosition(saved.located(files.positions_name(partition)), saved.open_file)
-    for run in _by_run((key, (key, *place)) for key, place in log.index.items()):
+    for _, group in groupby(sorted(log.listed(partition), key=run_of), run_of):
+        run = list(group)
         ids = [line_id for _, line_id, _, _ in run]
         lines = {line_id: ParsedLine(*line) for line_id, line in log.lines(ids).items()}
         for (key, _, tag, location), row in zip(run, decode_rows(lines, ids), strict=True):

@@ -16,6 +16,7 @@ import io
 import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -72,11 +73,7 @@ def encode_layout(layout: Layout) -> bytes:
 def read_layout(bucket: Bucket, manifest: Manifest) -> Layout:
     """Download a snapshot's layout. Raises `SnapshotRejected` if it is damaged, or OSError."""
     name = layout_name(manifest.fence, manifest.files)
-    if (data := bucket.read(name)) is None:
-        return {
-            digest: [Extent(data_name(manifest.fence, name), offset, size_bytes)]
-            for digest, (name, offset, size_bytes) in bucket_layout(manifest.files).items()
-        }
+    data = bucket_layout(bucket.read(name), manifest.files, partial(data_name, manifest.fence))
     try:
         text = gzip.GzipFile(fileobj=io.BytesIO(data)).read(_MAX_JSON_BYTES)
         layout = msgspec.json.decode(text, type=dict[str, list[Extent]])

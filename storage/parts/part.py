@@ -23,7 +23,7 @@ from quiesce.storage.disk.durable import CancellableLock, begin_writeback
 from quiesce.storage.disk.tree import run_all, run_parallel
 from quiesce.storage.format import names
 from quiesce.storage.parts import log_index
-from quiesce.storage.upgrade.files import index_name, indexed_records
+from quiesce.storage.upgrade.files import record_files, records_in_files
 from quiesce.util.jsontext import appender, line, loads, strict_loads
 
 _TRIAL_LINK = ".trial"
@@ -377,10 +377,9 @@ class SavedFolder:
         folder, slash, collection = name.rpartition("/")
         logs = self._logs_in(folder + slash)
         if collection not in logs.collections:
-            if f"{self._part}/{index_name(name)}" in self._entries:
-                yield from indexed_records(self._snapshot, self._part, name, self._records)
-            else:
-                yield from self._records(f"{name}.jsonl")
+            yield from records_in_files(
+                self._snapshot, self._part, name, self._entries, self._records
+            )
             return
         for file, edges in logs.collections[collection].items():
             try:
@@ -461,7 +460,7 @@ class SavedFolder:
 
 def has_records(saved: SavedPart, name: str) -> bool:
     """Return whether `saved.records(name)` exists. Raises `SnapshotRejected`."""
-    files = f"{name}.jsonl", index_name(name)
+    files = record_files(name)
     if not isinstance(saved, SavedFolder):
         return any(entry.path.endswith(f"/{file}") for entry in saved.files() for file in files)
     if any(f"{saved._part}/{file}" in saved._entries for file in files):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gzip
 import zlib
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Protocol
 
 import msgspec
 from attrs import frozen
@@ -27,19 +29,26 @@ class _Segment:
     dead: tuple[tuple[int, int], ...]
 
 
-def index_name(records: str) -> str:
-    return f"{records}.index.jsonl"
+def record_files(name: str) -> tuple[str, str]:
+    """Return the names of the file and of the index, either of which may have these records."""
+    return f"{name}.jsonl", f"{name}.index.jsonl"
 
 
-def indexed_records(snapshot: str, part: str, name: str, read: Callable[[str], Located]) -> Located:
-    """Yield the records that the index of `name` lists. `read` yields those of one of the files."""
+def records_in_files(
+    snapshot: str, part: str, name: str, paths: Container[str], read: Callable[[str], Located]
+) -> Located:
+    """Yield the records of `name`. `paths` are the part's files, and `read` reads one of them."""
+    single_file, index = record_files(name)
+    if f"{part}/{index}" not in paths:
+        yield from read(single_file)
+        return
     folder = name[: name.rfind("/") + 1]  # Segments are next to their index.
     dead_lines = {}
-    for number, (data, _) in enumerate(list(read(index_name(name))), start=1):
+    for number, (data, _) in enumerate(list(read(index)), start=1):
         try:
             segment = strict.read(_Segment, data, f"line {number}")
         except strict.BadInput as error:
-            raise SnapshotRejected(snapshot, f"{part}/{index_name(name)}", str(error)) from error
+            raise SnapshotRejected(snapshot, f"{part}/{index}", str(error)) from error
         dead_lines[folder + segment.file] = dict(segment.dead)
     for file, dead in dead_lines.items():
         for record, location in read(file):
@@ -53,48 +62,68 @@ def indexed_records(snapshot: str, part: str, name: str, read: Callable[[str], L
 # -- a bucket without layouts (until 0.2.0) -------------------------------------------------------
 
 
-def bucket_layout(files: Iterable[FileEntry]) -> dict[str, tuple[str, int, int]]:
-    """Return the only extent of each file, by its digest. Each file was an object of that name."""
-    return {file.sha256: (file.sha256, 0, file.size_bytes) for file in files}
+def bucket_layout(
+    stored: bytes | None, files: Iterable[FileEntry], full_name: Callable[[str], str]
+) -> bytes:
+    """Return the stored layout, or else one in which each file is an object named by its digest."""
+    if stored is not None:
+        return stored
+    layout = {
+        file.sha256: [(full_name(file.sha256), 0, file.size_bytes)] if file.size_bytes else []
+        for file in files
+    }
+    return gzip.compress(msgspec.json.encode(layout), compresslevel=1)
 
 
 # -- a row log whose lines name each other by position (0.3.0, snapshot schema 2) -----------------
 
 _Position = tuple[str, int, int]  # segment, offset and size
-_Line = tuple[str, list[str], bytes, bytes]  # the key, the ids of its calls, the row, its chunks
+_Line = tuple[str, Sequence[str], bytes, bytes]  # the key, ids of its calls, the row, its chunks
 _decode_head = msgspec.json.Decoder(tuple[str, list[Any], list[_Position], list[_Position]]).decode
 
 
-def positions_name(partition: str) -> str:
-    """Return the name of the records that list a partition's rows."""
-    return f"{partition}_positions"
+class RowLog(Protocol):
+    def listed(self, partition: str) -> Iterable[tuple[str, str, str, Location]]:
+        """Return each row's key, the id of its line, its tag and the location of its record."""
+
+    def lines(self, ids: Iterable[str]) -> Mapping[str, _Line]:
+        """Return these lines, and all that they are built from, by id."""
 
 
-class RowsByPosition:
-    """The rows of one partition. The store verifies their segments as whole files.
+class _Folder(Protocol):
+    def located(self, name: str) -> Located: ...
 
-    Attributes:
-        index: The id of each row's line, its tag and the location of its record, by its key.
-    """
+    def open_file(self, name: str) -> tuple[int, FileEntry]: ...
 
-    def __init__(self, records: Located, open_file: Callable[[str], tuple[int, FileEntry]]) -> None:
-        self._open_file = open_file
+
+def row_log(
+    saved: _Folder, has_records: Callable[[str], bool], present: Callable[[], RowLog] | None
+) -> Callable[[], RowLog] | None:
+    """Return what opens the snapshot's row log, which is `present` unless the log is an old one."""
+    return partial(_RowsByPosition, saved) if has_records("train_positions") else present
+
+
+class _RowsByPosition:
+    """A `RowLog` whose segments the store verifies as whole files."""
+
+    def __init__(self, saved: _Folder) -> None:
+        self._saved = saved
         self._positions: dict[str, _Position] = {}
-        self.index: dict[str, tuple[str, str, Location]] = {}
-        for record, location in records:
+
+    def listed(self, partition: str) -> Iterator[tuple[str, str, str, Location]]:
+        for record, location in self._saved.located(f"{partition}_positions"):
             (key, tag, *_), position = msgspec.convert(record, tuple[list[Any], _Position])
             self._positions[str(position)] = position
-            self.index[str(key)] = str(position), tag, location
+            yield str(key), str(position), tag, location
 
     def lines(self, ids: Iterable[str]) -> dict[str, _Line]:
-        """Return these lines, and all that they are built from, by id."""
         lines: dict[str, _Line] = {}
         wanted = [self._positions[line_id] for line_id in ids]
         for position in wanted:
             if str(position) in lines:
                 continue
             segment, offset, size_bytes = position
-            fd, entry = self._open_file(segment)
+            fd, entry = self._saved.open_file(segment)
             with open(fd, "rb") as file:
                 if not 0 <= offset < offset + size_bytes <= entry.size_bytes:
                     raise ValueError(f"a row is outside of {segment}")
