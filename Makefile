@@ -1,6 +1,9 @@
 # A new checkout needs nothing else: `make look` shows what this is, `make test` checks it.
 # `make help` lists the targets. docs/contributing/testing.md has the suites, and what each costs.
-PYTHON ?= python3
+# Finds a release of Python, such as 3.12, in pyenv or on PATH.
+python = $(or $(lastword $(wildcard $(shell pyenv root 2>/dev/null)/versions/$1.*/bin/python$1)), \
+	$(shell command -v python$1))
+PYTHON ?= $(or $(call python,$(shell cat .python-version)),python3)
 BIN := .venv/bin
 ARGS ?=
 # The environment that gets Ray, torch and TransferQueue.
@@ -14,7 +17,7 @@ TORCH ?= torch==2.13.0
 # The release of NeMo Gym, 0.4 or 0.7. Its servers have a Python of their own.
 GYM ?= 0.4
 ifeq ($(GYM),0.4)
-GYM_PYTHON ?= $(firstword $(wildcard $(shell pyenv root 2>/dev/null)/versions/3.12.*/bin/python3.12) 3.12)
+GYM_PYTHON ?= $(OLDEST_PYTHON)
 GYM_VENV := .venv-nemo
 # The released demos were begun on this release.
 GYM_DRILLS := tests/released/test_demos.py
@@ -25,7 +28,7 @@ endif
 GYM_BIN := $(GYM_VENV)/bin
 
 # `make test VERSIONS=lowest` or `newest` tests one end of what pyproject.toml allows.
-# VERSIONS=py314 tests the locked versions on Python 3.14.
+# VERSIONS=py315 tests the locked versions on Python 3.15.
 VERSIONS :=
 TEST_ENV := .venv$(VERSIONS:%=-%)
 
@@ -103,8 +106,8 @@ test-integration: $(TEST_ENV)/test ## Run the other folders, which start process
 test-lowest test-newest: test-%: ## Run both with the lowest or the newest versions, not the locked
 	$(MAKE) --no-print-directory --keep-going --jobs 1 test test-integration VERSIONS=$*
 
-test-py314: ## Run both, and the installations, on Python 3.14; needs micromamba
-	$(MAKE) --no-print-directory --keep-going --jobs 1 test test-integration test-install VERSIONS=py314
+test-py315: ## Run both, and the installations, on Python 3.15; needs Rust to build orjson
+	$(MAKE) --no-print-directory --keep-going --jobs 1 test test-integration test-install VERSIONS=py315
 
 test-all: export SAMPLE = all
 test-all: ## Run every case of every suite except test-vllm, test-latest and test-unlocked, which takes hours
@@ -112,7 +115,7 @@ test-all: ## Run every case of every suite except test-vllm, test-latest and tes
 		test-environments test-libraries test-verifiers test-report \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
 		test-model-servers test-routers test-weight-updates test-vllm-release test-hosts test-cluster test-launchers \
-		test-nfs test-py314 soak $(THEN) \
+		test-nfs test-py315 soak $(THEN) \
 	$(MAKE) --no-print-directory --keep-going test-programs test-terminal test-docker HARNESSES=all $(THEN) \
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7 $(END)
 
@@ -173,7 +176,7 @@ test-agents: .venv-agents/ready ## Test agents and environments of other framewo
 		tests/unit/quiesce/replay/test_shapes_of_loops.py tests/unit/quiesce/servers/policy/test_capture.py \
 		tests/agents $(ARGS)
 
-test-environments: .venv-environments/ready ## Test the example environments, MCP 2 and ATIF; needs Python 3.12
+test-environments: .venv-environments/ready ## Test the example environments, MCP 2 and ATIF
 	$(ON_LOOPBACK) .venv-environments/bin/pytest tests/environments $(ARGS)
 
 test-libraries: .venv-libraries/ready ## Kill agents on other libraries, and compare with plain Python
@@ -277,8 +280,8 @@ test-latest: .venv/test ## Try the newest release of each integration; ARGS="trl
 	@$(BIN)/python -m tests.latest $(ARGS)
 
 test-unlocked: export ON_LOOPBACK := $(ON_LOOPBACK)
-test-unlocked: .venv/test .venv-torch/torch.txt ## Install each extra and example without a lock; ARGS="server examples/trl" picks some
-	@$(BIN)/python -m tests.unlocked --newer-python $(lastword $(PYTHONS)) $(ARGS)
+test-unlocked: .venv/test .venv-torch/torch.txt .venv-torch-oldest/torch.txt ## Install each extra and example without a lock; ARGS="server examples/trl" picks some
+	@$(BIN)/python -m tests.unlocked --oldest-python $(OLDEST_PYTHON) $(ARGS)
 
 bench: .venv-bench/ready ## Measure what quiesce costs; ARGS=--record puts the figures into the manual
 	$(ON_LOOPBACK) .venv-bench/bin/python -m benchmarks $(ARGS)

@@ -6,6 +6,7 @@ INSTALL = $(BIN)/uv pip install --quiet --python $(@D)/bin/python --no-deps
 NPM_INSTALL = npm install --prefix $(@D) --ignore-scripts --no-audit --no-fund --loglevel error \
 	--save-exact
 VENV_PYTHON = $(PYTHON)
+OLDEST_PYTHON = $(or $(call python,3.12),python3.12)
 CREATE = $(BIN)/uv venv --quiet --clear --python '$(VENV_PYTHON)' $(@D)
 # A raylet exits unless its agents start within 15 s, so their modules are compiled beforehand.
 COMPILE_RAY = $(@D)/bin/python -c 'from ray.dashboard import agent, head, http_server_agent, utils; \
@@ -41,34 +42,21 @@ $(FULL)/demo: requirements/full.txt .venv/test $(FULL)/bin/uv
 	$(COMPILE_RAY)
 	touch $@
 
-# The lowest and the newest versions, on the oldest and the newest Python that pyenv or PATH has.
-# They are resolved again for each run, because what is newest changes without pyproject.toml.
-
-PYTHONS = $(or $(strip $(foreach v,3.11 3.12 3.13,$(shell \
-	ls -v "$$(pyenv root 2>/dev/null)"/versions/$v.*[0-9]/bin/python$v 2>/dev/null \
-	|| python$v -c 'import sys; print(sys.executable)' 2>/dev/null))),$(PYTHON))
+# The lowest versions on the oldest Python, and the newest versions. They are resolved again for
+# each run, because what is newest changes without pyproject.toml.
 
 .PHONY: .venv-lowest/test .venv-newest/test
 .venv-lowest/test: .venv/bin/uv
-	$(BIN)/uv venv --quiet --clear --python $(firstword $(PYTHONS)) $(@D)
+	$(BIN)/uv venv --quiet --clear --python $(OLDEST_PYTHON) $(@D)
 	$(BIN)/uv pip install --quiet --python $(@D) --resolution lowest-direct -e '.[dev,excel]'
 
-# The lowest versions need wheels for this Python too. They are pinned first: a resolver that is
-# asked for wheels would pass over those without one.
 .venv-newest/test: .venv/bin/uv
-	$(BIN)/uv venv --quiet --clear --python $(lastword $(PYTHONS)) $(@D)
-	$(BIN)/uv pip compile --quiet --python $(@D) --resolution lowest-direct pyproject.toml \
-		--extra dev --extra ray --extra otel -o $(@D)/lowest.txt
-	$(BIN)/uv pip install --quiet --python $(@D) --dry-run --only-binary :all: -r $(@D)/lowest.txt
+	$(CREATE)
 	$(BIN)/uv pip install --quiet --python $(@D) -e '.[dev,excel]'
 
-# Python 3.14 comes from conda-forge, because few machines have it.
-.venv-python314/ready:
-	micromamba create --quiet --yes --prefix "$(CURDIR)/$(@D)" -c conda-forge 'python=3.14.*=*_cp314'
-	touch $@
-
-.venv-py314/test: VENV_PYTHON = .venv-python314/bin/python
-.venv-py314/test: requirements/test.txt pyproject.toml .venv-python314/ready .venv/bin/uv
+# Ray has no build for Python 3.15, which is why .python-version says 3.14.
+.venv-py315/test: VENV_PYTHON = $(or $(call python,3.15),3.15)
+.venv-py315/test: requirements/test.txt pyproject.toml .venv/bin/uv
 	$(CREATE)
 	$(INSTALL) -r $< uv
 	$(@D)/bin/python -m tests.quick_start
@@ -76,12 +64,17 @@ PYTHONS = $(or $(strip $(foreach v,3.11 3.12 3.13,$(shell \
 
 # Environments with torch. pip is slow to install it, so they begin as hard links to one base.
 
-WITH_TORCH := bench skyrl trainers trl vllm
-$(WITH_TORCH:%=.venv-%/ready): CREATE = rm -rf $(@D) && cp -al .venv-torch $(@D)
+WITH_TORCH := bench skyrl trl vllm
+$(WITH_TORCH:%=.venv-%/ready) .venv-trainers/ready: CREATE = \
+	rm -rf $(@D) && cp -al $(dir $(filter %/torch.txt,$^)) $(@D)
 $(WITH_TORCH:%=.venv-%/ready): .venv-torch/torch.txt
 
-.venv-torch/torch.txt:
-	$(PYTHON) -m venv --clear $(@D)
+# verl needs Python 3.12.
+.venv-trainers/ready: .venv-torch-oldest/torch.txt
+.venv-torch-oldest/torch.txt: VENV_PYTHON = $(OLDEST_PYTHON)
+
+.venv-torch/torch.txt .venv-torch-oldest/torch.txt:
+	$(VENV_PYTHON) -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet $(TORCH)
 	$(@D)/bin/pip freeze | grep ^torch== > $@
 
@@ -92,18 +85,11 @@ $(WITH_TORCH:%=.venv-%/done): %/done: %/ready
 # What single environments need besides.
 
 $(GYM_VENV)/ready: VENV_PYTHON = $(GYM_PYTHON)
-.venv-environments/ready: VENV_PYTHON = $(lastword $(PYTHONS))
+# The `ToolEnv` of verifiers 0.1 does not install on Python 3.14.
+.venv-agents/ready: VENV_PYTHON = $(OLDEST_PYTHON)
 
-# SkyRL declares Python 3.12, but its trainer also runs on 3.11, so it can share the torch base.
-.venv-skyrl/ready: requirements/skyrl.txt pyproject.toml .venv/bin/uv
-	$(CREATE)
-	grep -v ^skyrl== $< | $(INSTALL) -r -
-	grep ^skyrl== $< | $(INSTALL) --python-version 3.12 -r -
-	touch $@
-
-# Agent Lightning needs Python 3.12. The checkpoints of inspect_ai need restic, which it would
-# download. The comparison runs without a network, and so takes it from conda-forge or from PATH.
-.venv-compare/ready: VENV_PYTHON = $(lastword $(PYTHONS))
+# The checkpoints of inspect_ai need restic, which it would download. The comparison runs without a
+# network, and so takes it from conda-forge or from PATH.
 # Start-up times are compared, so no contender may be left to compile its modules.
 .venv-compare/ready: INSTALL += --compile-bytecode
 define AFTER_compare
@@ -144,8 +130,6 @@ AFTER_programs = LITELLM_LOCAL_MODEL_COST_MAP=True MSWEA_SILENT_STARTUP=1 MSWEA_
 	touch $@
 
 AFTER_terminal = $(AFTER_programs)
-# Harbor needs Python 3.12.
-.venv-terminal/ready: VENV_PYTHON = $(lastword $(PYTHONS))
 
 .venv-containers/ready .venv-docker/ready: .venv-%/ready: requirements/%.sh
 	$< $(@D)
@@ -156,7 +140,7 @@ AFTER_terminal = $(AFTER_programs)
 	$(CC) -O2 -shared -fPIC -o $(@D)/xstate.so tests/nfs/xstate.c
 	touch $@
 
-# NeMo Gym 0.7 needs a newer Python than most machines have.
+# NeMo Gym 0.7 needs a late release of Python 3.13, which few machines have.
 .venv-python/ready:
 	micromamba create --quiet --yes --prefix "$(CURDIR)/$(@D)" -c conda-forge 'python>=3.13.14,<3.14'
 	touch $@

@@ -23,7 +23,6 @@ from pathlib import Path
 from tests.fresh import REPOSITORY, Fresh
 
 UV = Path(sys.executable).with_name("uv")
-TORCH_BASE = REPOSITORY / ".venv-torch"
 # The modules that each extra must make importable.
 EXTRAS = {
     "server": "quiesce.gym quiesce.jobs.job quiesce.servers.agent.server uvicorn",
@@ -44,10 +43,8 @@ EXTRAS = {
 EXAMPLES = sorted(
     f"examples/{path.parent.name}" for path in REPOSITORY.glob("examples/*/requirements.txt")
 )
-WITH_TORCH = ("tq", "examples/tinker", "examples/trl", "examples/verl")
-WITH_NEWER_PYTHON = ("nemo-gym", "examples/environments", "examples/sessions", "examples/skyrl")
-# SkyRL needs torch on a newer Python than the Makefile's torch is for, so it is only installed.
-NOT_IMPORTED = ("examples/skyrl",)
+WITH_TORCH = ("tq", "examples/skyrl", "examples/tinker", "examples/trl", "examples/verl")
+WITH_OLDEST_PYTHON = ("examples/agents", "examples/verl")
 
 
 def imports_of(name: str) -> list[str]:
@@ -66,7 +63,7 @@ def imports_of(name: str) -> list[str]:
     return statements
 
 
-def check(name: str, wheel: Path, newer_python: str, folder: Path) -> None:
+def check(name: str, wheel: Path, oldest_python: str, folder: Path) -> None:
     """Install one extra or example in `folder`. Raise CalledProcessError if anything fails."""
 
     def run(*command: str | Path) -> None:
@@ -75,9 +72,10 @@ def check(name: str, wheel: Path, newer_python: str, folder: Path) -> None:
     environment = folder / "venv"
     python = environment / "bin" / "python"
     if name in WITH_TORCH:
-        run("cp", "--archive", TORCH_BASE, environment)
+        base = ".venv-torch-oldest" if name in WITH_OLDEST_PYTHON else ".venv-torch"
+        run("cp", "--archive", REPOSITORY / base, environment)
     else:
-        base = newer_python if name in WITH_NEWER_PYTHON else sys.executable
+        base = oldest_python if name in WITH_OLDEST_PYTHON else sys.executable
         run(UV, "venv", "--quiet", "--python", base, environment)
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text(encoding="utf-8"))
     excluded = folder / "excluded.txt"
@@ -87,17 +85,16 @@ def check(name: str, wheel: Path, newer_python: str, folder: Path) -> None:
     else:
         packages = [f"{wheel}[server]", "-r", str(REPOSITORY / name / "requirements.txt")]
     run(UV, "pip", "install", "--quiet", "--python", python, "--excludes", excluded, *packages)
-    if name not in NOT_IMPORTED:
-        # Some packages call outside hosts when they are imported.
-        on_loopback = shlex.split(os.environ["ON_LOOPBACK"])
-        run(*on_loopback, python, "-I", "-c", "\n".join(imports_of(name)))
+    # Some packages call outside hosts when they are imported.
+    on_loopback = shlex.split(os.environ["ON_LOOPBACK"])
+    run(*on_loopback, python, "-I", "-c", "\n".join(imports_of(name)))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     names = [*EXTRAS, *EXAMPLES]
     parser = argparse.ArgumentParser(prog="make test-unlocked", description=__doc__)
     parser.add_argument("names", nargs="*", help="only these extras and examples")
-    parser.add_argument("--newer-python", required=True, help="Python 3.12 or newer")
+    parser.add_argument("--oldest-python", required=True, help="the path of Python 3.12")
     given = parser.parse_args(arguments)
     if unknown := [name for name in given.names if name not in names]:
         parser.error(f"There is no {unknown[0]}. Choose from: {', '.join(names)}.")
@@ -111,7 +108,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             folder = Path(tempfile.mkdtemp(dir=temporary))
             started_at = time.monotonic()
             try:
-                check(name, wheel, given.newer_python, folder)
+                check(name, wheel, given.oldest_python, folder)
             except subprocess.CalledProcessError:
                 failed.append(name)
             shutil.rmtree(folder)

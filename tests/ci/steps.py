@@ -277,7 +277,7 @@ STEPS = (
     ),
     Step("test-lowest", SLOW, 300, args="--one-in 8", skips=BASE, paths=DEPENDENCIES),
     Step(
-        "test-py314",
+        "test-py315",
         SLOW,
         360,
         args="--one-in 8",

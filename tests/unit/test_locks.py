@@ -14,7 +14,7 @@ from packaging.version import Version
 from requirements.lock import LOCKED, PYPROJECT, REPOSITORY, SETTINGS, lines, requirements, settings
 
 FOLDER = REPOSITORY / "requirements"
-PYTHONS = ("3.11.99", "3.12.99", "3.13.99", "3.14.99")
+PYTHONS = ("3.12.99", "3.13.99", "3.14.99", "3.15.99")
 PIN = re.compile(r"[\w.-]+(\[[\w, .-]+\])?==[\w.!]+( ; [^/@]+)?")
 
 
