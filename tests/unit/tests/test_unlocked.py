@@ -15,7 +15,7 @@ def test_it_installs_the_extras_that_are_declared_and_documented() -> None:
 
 
 def test_its_exceptions_name_extras_or_examples() -> None:
-    exceptions = {*unlocked.WITH_TORCH, *unlocked.WITH_NEWER_PYTHON, *unlocked.NOT_IMPORTED}
+    exceptions = {*unlocked.WITH_TORCH, *unlocked.WITH_OLDEST_PYTHON}
     assert exceptions <= {*unlocked.EXTRAS, *unlocked.EXAMPLES}
 
 
