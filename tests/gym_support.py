@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from attrs import define, field
@@ -19,7 +19,6 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.util.secrets import bearer
 from tests.scripted_gym import RUN_TOKEN, TOKEN, ScriptedGym
 
-T = TypeVar("T")
 FENCE = Fence("root", 3, 7)
 LABEL = "a test"
 FOLDER, SNAPSHOT = "tmp_000003-000007_abcdef01", "snapshot_000003-000007"
@@ -112,7 +111,7 @@ class Operation:
     def report_wait(self, mean_s: float) -> None:
         self.waited_s = mean_s
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         return function()
 
 

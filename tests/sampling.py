@@ -15,7 +15,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from operator import attrgetter
-from typing import TypeVar
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -24,7 +23,6 @@ from tests.ci import rounds
 
 ALL = "all"
 NODE_ID = attrgetter("nodeid")
-T = TypeVar("T")
 
 
 @cache
@@ -40,7 +38,9 @@ def said() -> str:
     return f"a sample: SAMPLE={name()} repeats it, SAMPLE={ALL} tries all cases"
 
 
-def some(cases: Sequence[T], count: int, of: str, key: Callable[[T], str] | None = None) -> list[T]:
+def some[T](
+    cases: Sequence[T], count: int, of: str, key: Callable[[T], str] | None = None
+) -> list[T]:
     """Return `count` of the cases, in their order. `of` names the set and seeds the choice.
 
     Each case draws its own lot, by `key` or else by position. So a fix that adds a case displaces

@@ -38,12 +38,11 @@ def pytest_configure() -> None:
 def pytest_runtest_logfinish() -> None:
     """Unregister finished tasks. Thousands await a full collection, and closing any event loop
     scans them all."""
-    for registry in ("_all_tasks", "_scheduled_tasks"):  # Python 3.12 renamed it.
-        tasks = getattr(asyncio.tasks, registry, ())
-        with contextlib.suppress(RuntimeError):  # Another thread has added a task.
-            for task in list(tasks):
-                if task.done():
-                    tasks.discard(task)
+    tasks = asyncio.tasks._scheduled_tasks
+    with contextlib.suppress(RuntimeError):  # Another thread has added a task.
+        for task in list(tasks):
+            if task.done():
+                tasks.discard(task)
 
 
 def pytest_unconfigure() -> None:

@@ -10,7 +10,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import define, field
 
@@ -25,7 +25,6 @@ from quiesce.storage.format.manifest import decode
 from quiesce.storage.format.names import order_of
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 
-T = TypeVar("T")
 NAMES = ("controller", "gym", "data_plane")
 CALLEES = {"controller": ("gym", "data_plane"), "gym": ("data_plane",), "data_plane": ()}
 HANGING_UP_S = 0.1  # A cancelled call takes this long to end.
@@ -124,7 +123,7 @@ class Cable:
     barrier_held: bool = False
     under_way: list[str] = field(factory=list)
 
-    async def carry(self, call: Awaitable[T]) -> T:
+    async def carry[T](self, call: Awaitable[T]) -> T:
         """Return the result of `call`, or hang forever if the cable is cut."""
         try:
             if self.is_cut:
@@ -139,7 +138,7 @@ class Cable:
             await never()
         return answer
 
-    async def answer(self, task: asyncio.Task[T]) -> T:
+    async def answer[T](self, task: asyncio.Task[T]) -> T:
         """Return the result of a remote task, which keeps running if its caller is cancelled."""
         try:
             return await self.carry(asyncio.shield(task))

@@ -12,7 +12,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import takewhile
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from attrs import define, field, frozen
 
@@ -33,7 +33,6 @@ from quiesce.fsm.tables.run import RUN
 from quiesce.fsm.tables.save import HOLD_LOST, SAVES
 from quiesce.fsm.tables.table import Row, StateTable, TableState
 
-W = TypeVar("W")
 TABLES = (*SAVES, PAUSE, RESTORE)  # the operations that run in a single process
 EVERY_TABLE = (*SAVES, PAUSE, *RESTORES, HOLD, RUN, RECOVER, ROLLOUT)
 SIZES = ((4, 1), (2, 2))  # servers, faults
@@ -55,7 +54,7 @@ NEVER_FIRED = frozenset(
 ) | {"pause: held --failed--> aborting"}  # any failure of a hold check counts as a lost hold
 
 
-class Model(Protocol[W]):
+class Model[W](Protocol):
     """A state space to explore. A "world" is one state of the model, as a hashable value."""
 
     name: str
@@ -115,7 +114,7 @@ class ExplorationResult:
         return "\n".join([f"{self.name}: {self.problem}", *lines])
 
 
-class _Search(Generic[W]):
+class _Search[W]:
     """A breadth-first search of a model's states, numbered in the order they are found."""
 
     def __init__(self, model: Model[W]) -> None:
@@ -198,7 +197,7 @@ class _Search(Generic[W]):
         return tuple(lines)
 
 
-def explore(model: Model[W]) -> ExplorationResult:
+def explore[W](model: Model[W]) -> ExplorationResult:
     """Visit every reachable state of the model, stopping at the first broken invariant."""
     begun_s = time.perf_counter()
     search = _Search(model)

@@ -5,14 +5,13 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from attrs import Attribute, field, fields_dict, frozen
 
 from quiesce.util import parsing
 from quiesce.util.strict import BadInput
 
-T = TypeVar("T")
 Duration = float | str | timedelta
 Drain = Literal["calls", "none"]
 ReleaseAt = Literal["publish", "cut"]
@@ -90,7 +89,7 @@ def _problems(kind: Any, arguments: Mapping[str, Any]) -> Iterator[str]:
             yield str(error)
 
 
-def _reporting_all_problems(kind: type[T]) -> type[T]:
+def _reporting_all_problems[T](kind: type[T]) -> type[T]:
     """Make the class's constructor report all bad arguments at once.
 
     attrs stops at the first one, and each failed start of a job costs minutes.

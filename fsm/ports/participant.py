@@ -22,7 +22,7 @@ from collections.abc import (
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 from attrs import field, frozen
 
@@ -37,9 +37,6 @@ from quiesce.fsm.ports.store import (
     SavedSnapshot,
 )
 from quiesce.fsm.ports.token import RestoreToken
-
-T = TypeVar("T")
-
 
 # The values must fit in a snapshot, except under keys that begin with `_` (S12).
 Facts = Mapping[str, Any]
@@ -107,7 +104,7 @@ class OperationView(Protocol):
     def finish_later(self, participant: str, work: Callable[[], Awaitable[Facts]]) -> None:
         """Run `work` before the save writes its manifest, and add the facts that it returns."""
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         """Run a blocking function in a thread, and return its result."""
 
 
@@ -185,7 +182,7 @@ class HookContext:
         times = {"ago_s": ago_s, "took_s": took_s, "problem": problem}
         self._operation.called(self.participant, server, operation, **times)
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         """Run a blocking function in a thread, and return its result.
 
         A thread cannot be stopped. If the step's deadline passes, the thread is left running, and
@@ -245,7 +242,7 @@ class Attempt(HookContext):
         self._open_draft().note(tuple(files))
 
     @asynccontextmanager
-    async def until_seal(self, context: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
+    async def until_seal[T](self, context: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
         """Enter `context` now, but delay its exit until the save writes the manifest.
 
         Use `async with attempt.until_seal(attempt.part()) as part` so that files are fsynced after

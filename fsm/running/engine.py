@@ -19,7 +19,7 @@ from collections.abc import (
     Mapping,
 )
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any, Literal, TypeGuard, TypeVar, overload
+from typing import Any, Literal, TypeGuard, overload
 
 from attrs import evolve
 
@@ -118,7 +118,6 @@ SERVER_FAILURES = frozenset(
 
 Finish = Callable[[SaveOutcome], Awaitable[None]]
 PAUSE_RETRY_DELAY_S = 3.0
-OutcomeT = TypeVar("OutcomeT", bound=Outcome)
 
 
 class SnapshotEngine:
@@ -834,7 +833,7 @@ class SnapshotEngine:
         finally:
             self._preemptible_timeout = None
 
-    async def _observed(
+    async def _observed[OutcomeT: Outcome](
         self, operation: Coroutine[Any, Any, OutcomeT], *, skips: bool = True
     ) -> OutcomeT:
         """Run the operation, and report its outcome to the observer.

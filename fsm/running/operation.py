@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AsyncExitStack
 from itertools import starmap
 from subprocess import SubprocessError
-from typing import Any, TypeVar
+from typing import Any
 
 from quiesce.fsm.ports.outcome import AbortReason, Cause, Refused, SnapshotRejected, Unavailable
 from quiesce.fsm.ports.participant import Participant, overridden_hook, ranks
@@ -21,7 +21,6 @@ from quiesce.util.errors import BadValue
 from quiesce.util.shielding import shield
 from quiesce.util.strict import encoded
 
-T = TypeVar("T")
 ParticipantCall = Callable[[Participant], Coroutine[Any, Any, Any]]
 NAMES_SHOWN = 100
 # How long to wait for a cancelled call to end. `release_timeout_s` allows twice this much extra
@@ -189,7 +188,7 @@ class Operation:
         (stack := AsyncExitStack()).push_async_callback(finish)
         self._postponed.append((participant, stack))
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         """Run the function in a daemon thread.
 
         If no thread can be started, this raises OSError, so that it does not count as a bug.
@@ -370,7 +369,7 @@ def being_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
-async def with_hard_timeout(
+async def with_hard_timeout[T](
     call: Coroutine[Any, Any, T],
     limit_s: float,
     left_behind: Callable[[asyncio.Task[T]], None],
@@ -392,7 +391,7 @@ async def with_hard_timeout(
         await _cancel_or_abandon(task, left_behind)
 
 
-async def _cancel_or_abandon(
+async def _cancel_or_abandon[T](
     task: asyncio.Task[T], left_behind: Callable[[asyncio.Task[T]], None]
 ) -> None:
     """Cancel the task if it is unfinished, and pass it to `left_behind` if it does not end soon."""

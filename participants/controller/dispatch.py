@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.controller.ledger import LedgerEntry
@@ -14,8 +14,6 @@ from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.recovery import Outlook
 from quiesce.participants.gym.protocol.wire import ResultRef, RunReply, RunRequest
 from quiesce.util.errors import BadValue
-
-T = TypeVar("T")
 
 Route = Callable[[Mapping[str, Any]], str]
 NO_ANSWER = "no_answer"  # The reason for a start-over when the server did not respond.
@@ -158,7 +156,7 @@ class CleanupCalls(Protocol):
         """Have each server forget the rollouts that are listed under its name."""
 
 
-async def call_gym(call: Awaitable[T]) -> T:
+async def call_gym[T](call: Awaitable[T]) -> T:
     """Await a call to Gym, and convert any error to `Refused`.
 
     An unexpected response to one call must not be treated as a bug that ends the job.

@@ -7,7 +7,7 @@ import json
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from operator import methodcaller
-from typing import Any, TypeVar
+from typing import Any
 
 from quiesce.participants.data_plane.joining import join_calls
 from quiesce.participants.data_plane.plane import Row, owner_of
@@ -21,7 +21,6 @@ PICKLE = "result_pickle"
 _FEW_ROLLOUTS = 64
 
 Rollbacks = Sequence[Sequence[int]]
-F = TypeVar("F")
 PACKED_ASSEMBLERS: list[object] = []
 JOINING_ASSEMBLERS: list[object] = []
 
@@ -64,13 +63,13 @@ def digest_by_value(value: Any, name: str) -> str:
         return digest(as_json(value, name))
 
 
-def takes_packed_rows(function: F) -> F:
+def takes_packed_rows[F](function: F) -> F:
     """Decorate an `assemble` function that accepts token ids as arrays instead of lists."""
     PACKED_ASSEMBLERS.append(function)
     return function
 
 
-def only_joins_calls(function: F) -> F:
+def only_joins_calls[F](function: F) -> F:
     """Decorate an `assemble` function that only passes its calls to `join_calls`."""
     JOINING_ASSEMBLERS.append(function)
     return takes_packed_rows(function)

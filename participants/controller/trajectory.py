@@ -9,7 +9,7 @@ import math
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, islice, pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import field, frozen
 
@@ -20,7 +20,6 @@ from quiesce.participants.data_plane.tokens import TokenSpans
 from quiesce.participants.gym.protocol.wire import NONFINITE_LOGPROB
 from quiesce.util.logs import logger
 
-T = TypeVar("T")
 log = logger("quiesce.controller")
 
 
@@ -135,12 +134,12 @@ def _token_columns(row: Row) -> tuple[Sequence[int], Sequence[int]]:
     return list(_to_list(prompts)), list(generated)
 
 
-def _split(values: Sequence[T], lengths: Sequence[int]) -> list[list[T]]:
+def _split[T](values: Sequence[T], lengths: Sequence[int]) -> list[list[T]]:
     """Split the values into consecutive lists of these lengths."""
     return list(map(list, _slices(values, lengths)))
 
 
-def _slices(values: Sequence[T], lengths: Sequence[int]) -> list[Sequence[T]]:
+def _slices[T](values: Sequence[T], lengths: Sequence[int]) -> list[Sequence[T]]:
     """Split the values into slices of these lengths. Raise ValueError if they do not add up."""
     if sum(lengths) != len(values):
         raise ValueError(

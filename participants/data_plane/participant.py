@@ -6,7 +6,7 @@ import json
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, filterfalse, islice
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from attrs import field, frozen
 
@@ -45,7 +45,6 @@ from quiesce.participants.data_plane.records import (
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.util.logs import logger
 
-T = TypeVar("T")
 Versions = Mapping[str, Mapping[str, Hashable]]  # by partition and key
 
 PARTITIONS = TRAIN, CAPTURE
@@ -549,7 +548,7 @@ def _write_chunks(
         write(chunk_id, encode_chunk(chunks[chunk_id]))
 
 
-def _next_batch(records: Iterator[T]) -> list[T]:
+def _next_batch[T](records: Iterator[T]) -> list[T]:
     """Take up to `BATCH_ROWS` records from the iterator. The list is empty at its end."""
     return list(islice(records, BATCH_ROWS))
 

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import filterfalse
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from attrs import field, fields, frozen
 
@@ -27,7 +27,6 @@ from quiesce.util.jsontext import loads
 from quiesce.util.logs import logger
 from quiesce.util.strict import BadInput, read
 
-T = TypeVar("T")
 _log = logger("quiesce.data_plane")
 
 TOKENS = "tokens"  # the name of the records that hold the chunks
@@ -236,7 +235,7 @@ def _parse_record(data: Any, chunks: Mapping[str, Chunk], what: str, snapshot: s
     return record
 
 
-def read_saved(kind: type[T], data: Any, what: str, snapshot: str) -> T:
+def read_saved[T](kind: type[T], data: Any, what: str, snapshot: str) -> T:
     """Parse saved data strictly. Raise `SnapshotRejected`, naming every invalid key."""
     try:
         return read(kind, data, what)

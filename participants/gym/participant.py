@@ -22,7 +22,7 @@ from collections.abc import (
 )
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import asdict, evolve
 
@@ -56,7 +56,6 @@ from quiesce.storage.parts.part import carry_files
 from quiesce.util.logs import logger
 
 log = logger("quiesce.gym")
-T = TypeVar("T")
 
 DISCOVER_TIMEOUT_S = 30.0
 REPORT_EVERY_S = 5.0
@@ -726,7 +725,7 @@ class Gym(Participant):
                 raise
             raise found[0] from None
 
-    async def _call_actors(
+    async def _call_actors[T](
         self, call: Callable[[GymCoordinator], Coroutine[Any, Any, T]], offers: str = "take_over"
     ) -> list[T]:
         """Run `call` on all coordinators concurrently, and return the results.

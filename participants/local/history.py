@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
-from typing import Literal, TypeVar
+from typing import Literal
 
 from attrs import evolve, field, frozen
 
@@ -18,7 +18,6 @@ from quiesce.storage.journal.journal import Entry, Record, Resumption
 from quiesce.storage.journal.session_state import SessionStates
 from quiesce.util.reply import Reply, call_id
 
-T = TypeVar("T")
 UNKNOWN_VERSION = -1
 RECORDED, CALL = "recorded", "CALL"  # the server of a recorded call, and the method of all calls
 
@@ -247,6 +246,6 @@ def _noting(journal: Record, resumption: Resumption) -> Record:
     return evolve(journal, resumptions=(*journal.resumptions, resumption))
 
 
-def _new_items(now: Mapping[str, T], before: Mapping[str, T]) -> dict[str, T]:
+def _new_items[T](now: Mapping[str, T], before: Mapping[str, T]) -> dict[str, T]:
     """Return the items of `now` that are missing from `before` or are another object there."""
     return {key: value for key, value in now.items() if before.get(key) is not value}

@@ -20,7 +20,6 @@ from attrs import field, frozen
 
 from quiesce.participants.local import libraries
 from quiesce.participants.local.fingerprints import Fingerprint
-from quiesce.util.syntax import statements_of
 
 # "effect" is a statement such as `log.append(line)`, whose result the method does not use.
 Access = Literal["read", "assign", "effect"]
@@ -201,7 +200,7 @@ def _is_code(value: Any) -> bool:
 def _names_in(code: CodeType) -> tuple[set[tuple[Name, Access]], dict[str, str]]:
     """Return the dotted names in a function's body, and what the function itself imports."""
     try:
-        (definition,) = statements_of(textwrap.dedent(inspect.getsource(code)))
+        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(code))).body
     except (OSError, SyntaxError, TypeError, ValueError):
         definition = None
     if not isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef):

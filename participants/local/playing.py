@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,7 +29,6 @@ from quiesce.storage.journal.journal import new_record
 from quiesce.storage.journal.url_keys import masked_error, masked_result
 from quiesce.util.json_values import as_json
 
-T = TypeVar("T")
 MAX_REPEATS, REPEAT_DELAY_S = 60, 1.0  # for a call whose reply `repeat_if` rejects
 
 
@@ -117,7 +116,7 @@ class ActiveRun:
         for number in self._owned:
             del OWNERS[number]
 
-    async def play(self, loop: Callable[[], Awaitable[T]]) -> T:
+    async def play[T](self, loop: Callable[[], Awaitable[T]]) -> T:
         """Run the agent loop with recording on, and report its end to the `HistoryStore`."""
         with closing(self):
             try:
@@ -198,7 +197,7 @@ def _call(store: Any, method: str, *arguments: Any) -> Awaitable[Any]:
     return result
 
 
-async def play(
+async def play[T](
     rollouts: Any,
     group: str,
     member: int,
@@ -261,7 +260,7 @@ async def play(
         raise
 
 
-async def _start_over(
+async def _start_over[T](
     rollouts: Any, first: ActiveRun, empty: LocalHistory, loop: Callable[[], Awaitable[T]]
 ) -> T:
     """Drop a diverged run's history and run the loop again. Raise ValueError if it diverges too."""
@@ -281,7 +280,7 @@ async def _start_over(
     raise ValueError(f"{first.name} cannot start over: {second.run.diverged}")
 
 
-async def _run_checking_divergence(run: LocalRun, loop: Callable[[], Awaitable[T]]) -> T:
+async def _run_checking_divergence[T](run: LocalRun, loop: Callable[[], Awaitable[T]]) -> T:
     """Run the loop, and raise `StartOver` if it diverged, even if the loop caught that."""
     try:
         result = await loop()
@@ -306,7 +305,7 @@ async def _run_checking_divergence(run: LocalRun, loop: Callable[[], Awaitable[T
     return result
 
 
-async def recorded(
+async def recorded[T](
     request: Any,
     call: Callable[[], Awaitable[T]],
     *,
@@ -349,7 +348,7 @@ async def recorded(
     return reply
 
 
-async def _call_until_accepted(
+async def _call_until_accepted[T](
     call: Callable[[], Awaitable[T]], repeat_if: Callable[[T], bool] | None, run: LocalRun | None
 ) -> T:
     """Make the call until `repeat_if` accepts its reply, or raise RuntimeError at the limit."""
@@ -367,7 +366,7 @@ async def _call_until_accepted(
     )
 
 
-async def _call_and_record(
+async def _call_and_record[T](
     active: ActiveRun,
     key: str,
     body: bytes,

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from attrs import define, frozen
 
@@ -29,12 +29,11 @@ from quiesce.participants.local.run import LiveSession, Outcome, SessionCall
 from quiesce.participants.local.states import StateExporter
 from quiesce.util.parsing import check_choice
 
-C = TypeVar("C", bound=type)
 Function = Callable[..., Any]
 Mode = Literal["pickle", "attach"]
 
 
-def checkpointed(
+def checkpointed[C: type](
     *methods: str,
     leave_out: Collection[str] = (),
     session: Function | None = None,

@@ -24,7 +24,7 @@ from collections.abc import (
     Sequence,
 )
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import transfer_queue as tq
 import zmq
@@ -61,7 +61,6 @@ from quiesce.participants.transfer_queue.columns import (
 from quiesce.participants.transfer_queue.contents import Topology
 from quiesce.participants.transfer_queue.packed_rows import PackedRows, TaggedRows
 
-T = TypeVar("T")
 HEALTH_CHECK_S = 5.0  # the timeout and interval for checking that a process is alive
 RESTART_ADVICE = (
     "call quiesce.transfer_queue.stop(plane), then start() and restore() as after a crash"
@@ -424,7 +423,7 @@ class TransferQueuePlane:
             raise KeyError(f"partition {partition!r} lacks one of the rows {keys}")
         return batch
 
-    async def _call(self, what: str, call: Coroutine[Any, Any, T]) -> T:
+    async def _call[T](self, what: str, call: Coroutine[Any, Any, T]) -> T:
         """Run a call on the plane's own loop, with a timeout. `what` names it in error messages."""
         future = asyncio.run_coroutine_threadsafe(call, self._loop)
         try:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from attrs import define, field, frozen
 
@@ -19,9 +19,6 @@ class _Run(Protocol):
     def error(self) -> str | None: ...
 
 
-Run = TypeVar("Run", bound=_Run)
-
-
 @frozen
 class Compared:
     """A run that was compared with the reference while it was played."""
@@ -31,7 +28,7 @@ class Compared:
 
 
 @frozen
-class InterruptedPlay(Generic[Run]):
+class InterruptedPlay[Run: _Run]:
     """An interrupted play. Its verdict holds unless it has a `run` that differs."""
 
     turn: int
@@ -41,7 +38,7 @@ class InterruptedPlay(Generic[Run]):
 
 
 @define(slots=False, eq=False, kw_only=True)
-class TaskTrial(ABC, Generic[Run]):
+class TaskTrial[Run: _Run](ABC):
     """The plays of one task. A subclass says how to play, interrupt and compare its kind of run.
 
     Attributes:

@@ -14,9 +14,8 @@ import math
 import random
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 STANDSTILL_TURNS = 100_000  # loop iterations at one instant; the busiest test needs a few hundred
 SHOWN = 5
 
@@ -45,7 +44,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         """Return the simulated time, in seconds since the loop was created."""
         return self._now_s
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor[T](  # type: ignore[override]
         self,
         executor: Executor | None,  # noqa: ARG002
         func: Callable[..., T],
@@ -94,7 +93,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             self._now_s, self._turns = until_s, 0
 
 
-def run(main: Coroutine[Any, Any, T], *, seed: int | None = None) -> T:
+def run[T](main: Coroutine[Any, Any, T], *, seed: int | None = None) -> T:
     """Run `main` like `asyncio.run`, on simulated time. May raise `Deadlock` or `Livelock`."""
     with asyncio.Runner(loop_factory=lambda: VirtualTimeLoop(seed)) as runner:
         return runner.run(main)

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import wait
 from contextlib import AbstractAsyncContextManager, contextmanager
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from attrs import frozen
 
@@ -28,7 +28,6 @@ from quiesce.fsm.running.restore_steps import AnchorWanted, IfBad, IfForeign, If
 from quiesce.fsm.running.trace import Trace
 from quiesce.participants.data_plane.plane import Barrier
 
-T = TypeVar("T")
 # Keep waits short, because Python handles a signal that arrives just before a wait only after it.
 SIGNALS_EVERY_S = 1.0
 
@@ -281,7 +280,7 @@ class BlockingEngine:
 
     # -- running the trainer's own async code in the engine's thread -----------------------------
 
-    def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the engine's thread, and return its result.
 
         Use this method to call any async object that the trainer shares with participants, such as
@@ -303,7 +302,7 @@ class BlockingEngine:
             raise
 
     @contextmanager
-    def entered(self, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
+    def entered[T](self, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
         """Enter an asynchronous context manager in the engine's thread, and leave it there."""
         value = self.call(manager.__aenter__())
         try:
@@ -322,7 +321,7 @@ class BlockingEngine:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             runner.get_loop().run_forever()
 
-    async def _tracked(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def _tracked[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await the coroutine, and track its task so that `close` can cancel it."""
         task = asyncio.current_task()
         assert task is not None, "a coroutine always runs in a task"
@@ -376,7 +375,7 @@ class BlockingEngine:
             raise deadlock_error(what, self._blocks[0])
 
 
-async def _as_coroutine(function: Callable[..., T], *arguments: Any) -> T:
+async def _as_coroutine[T](function: Callable[..., T], *arguments: Any) -> T:
     """Wrap a plain function call in a coroutine, so that it can run in the engine's thread."""
     return function(*arguments)
 

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, wait
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from quiesce.engine.blocking import SIGNALS_EVERY_S
 from quiesce.engine.engine import Engine
@@ -26,8 +26,6 @@ from quiesce.jobs.results import Group, Rollout
 from quiesce.models.apis.api import Action
 from quiesce.models.sampling import Sampling
 from quiesce.participants.controller.steps import Task
-
-T = TypeVar("T")
 
 
 class BlockingJob:
@@ -145,7 +143,7 @@ class BlockingJob:
         """Play new rollouts that share the first turns of another one. See `Job.fork`."""
         return self.call(lambda: self._job.fork(rollout, turn, n=n, actions=actions))
 
-    def call(self, function: Callable[[], Awaitable[T]]) -> T:
+    def call[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """Run an async function in the job's thread, and return its result.
 
         Raises:
@@ -237,7 +235,7 @@ class BlockingJob:
         _wait_for_one(self._ended)
         self._ended.result()
 
-    def _read(self, getter: Callable[[], T]) -> T:
+    def _read[T](self, getter: Callable[[], T]) -> T:
         """Call `getter` in the job's thread, and return its result."""
 
         async def read() -> T:
@@ -246,7 +244,7 @@ class BlockingJob:
         return self.call(read)
 
     @contextlib.contextmanager
-    def _entered(self, manager: contextlib.AbstractAsyncContextManager[T]) -> Iterator[T]:
+    def _entered[T](self, manager: contextlib.AbstractAsyncContextManager[T]) -> Iterator[T]:
         """Make an async context manager blocking. It enters and exits in the job's thread."""
         value = self.call(manager.__aenter__)
         try:

@@ -13,7 +13,7 @@ import itertools
 from collections.abc import Callable, Coroutine
 from contextvars import Context
 from time import monotonic  # the real one: patches leave this package alone
-from typing import Any, TypeVar
+from typing import Any
 
 from quiesce.replay import executing, thread_time
 from quiesce.replay.context import (
@@ -26,7 +26,6 @@ from quiesce.replay.context import (
 from quiesce.replay.scope import Scope
 from quiesce.util.logs import logger
 
-T = TypeVar("T")
 log = logger("quiesce.gym.agent")
 POLL_S = 0.01
 ADVICE = (
@@ -34,7 +33,7 @@ ADVICE = (
 )
 
 
-def call_blocking(call: Coroutine[Any, Any, T], run: Any) -> T:
+def call_blocking[T](call: Coroutine[Any, Any, T], run: Any) -> T:
     """Make a call on the run's event loop and wait for its result, from any thread."""
     if not run.loop.is_this_thread():
         with run.submitting():

@@ -8,9 +8,7 @@ import weakref
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from contextvars import ContextVar
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 # The run's Scheduler, typed as Any because scheduler.py imports this module. It is set in the
 # loop's first task, and inherited by the tasks and `asyncio.to_thread` threads that the loop
@@ -92,7 +90,7 @@ class _ThreadState(threading.local):
 THIS_THREAD = _ThreadState()
 
 
-def submit_to_loop(call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
+def submit_to_loop[T](call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
     """Start a worker thread's call on its run's loop. Raises RuntimeError if that has closed."""
     before = FOR_BLOCKING_CODE.set(True)
     try:

@@ -63,13 +63,6 @@ def _may_signal_answer(frame: FrameType) -> bool:
     return not str((frame.f_back or frame).f_globals.get("__name__")).startswith("anyio.")
 
 
-def _is_in_wait_for(frame: FrameType) -> bool:
-    """Return whether this frame starts the task that `wait_for` needs before Python 3.12."""
-    while frame.f_code.co_name.endswith("ensure_future") and frame.f_back is not None:
-        frame = frame.f_back
-    return frame.f_code is asyncio.wait_for.__code__
-
-
 def _note_plain_future(future: Any, waiter: Scheduler) -> None:
     """Note the result of an `asyncio.Future()`, which may be as old as the run that awaits it."""
     result = future._result
@@ -295,7 +288,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
             custom.subtask = Subtask("task", parent, weakref.ref(custom), awaited_at=subtasks.now())
             return cast("asyncio.Task[Any]", custom)
         task = RunTask(scheduler.next_number(), parent, coro, loop=self, **options)
-        task.subtask.is_inline = FOR_BLOCKING_CODE.get() or _is_in_wait_for(sys._getframe(1))
+        task.subtask.is_inline = FOR_BLOCKING_CODE.get()
         if not scheduler.replayed.is_set():
             running = (other for other in scheduler.replay_tasks if not other.done())
             scheduler.replay_tasks = (*running, task)

@@ -13,12 +13,10 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, InvalidStateError
 from contextvars import Context, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from quiesce.replay import executing, thread_time
 from quiesce.replay.context import THIS_THREAD, submit_to_loop
-
-T = TypeVar("T")
 
 
 class Mailbox:
@@ -37,7 +35,7 @@ class Mailbox:
             done.cancel()
         return await asyncio.wrap_future(done)
 
-    def call(self, call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+    def call[T](self, call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
         """Make a call on the event loop, and do the work that it submits until it has ended."""
         recording = submit_to_loop(call, loop)
         try:

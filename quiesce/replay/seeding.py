@@ -18,14 +18,13 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from random import Random
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from quiesce.storage.journal.deltas import common_prefix_length
 from quiesce.storage.journal.journal import Handover, Journal
 from quiesce.storage.journal.seeds import SeedFormat, format_of
 from quiesce.util.json_values import dumps
 
-T = TypeVar("T")
 Library = Literal["random", "numpy"]
 
 LOCK_POLL_S = 0.0001
@@ -115,7 +114,7 @@ class SharedGenerator:
             self._lock.release()
         return is_unseeded
 
-    def use(self, thread: str, call: Callable[[Any], T], *, seeds: bool) -> T:
+    def use[T](self, thread: str, call: Callable[[Any], T], *, seeds: bool) -> T:
         """Pass the generator to `call`, or None if neither this use nor an earlier one `seeds`."""
         self._acquire()
         try:

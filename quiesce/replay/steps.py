@@ -19,7 +19,7 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import Context, copy_context
-from typing import Any, ClassVar, ParamSpec, TypeVar, overload
+from typing import Any, ClassVar, overload
 
 from attrs import define, field
 
@@ -58,9 +58,6 @@ from quiesce.storage.journal.unrecorded import (
 from quiesce.storage.upgrade.moved import recorded_name
 from quiesce.util.reply import PICKLED, Reply
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 RAISED = 422  # the status of an exception, so that a repair repeats its step and a reader sees it
 MAX_COMPARED = 2_000  # objects in a step's inputs, which are read before and after each call
 INTERRUPTED = Unrecorded(CONNECTION, "has a step with a connection, which a crash has interrupted")
@@ -80,7 +77,7 @@ class StepFailed(Exception):
 
 
 @overload
-def step(
+def step[**P, T](
     work: Callable[P, T],
     *,
     exact: bool = True,
@@ -91,7 +88,7 @@ def step(
 
 
 @overload
-def step(
+def step[**P, T](
     *,
     exact: bool = True,
     process: bool = False,
@@ -100,7 +97,7 @@ def step(
 ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
 
 
-def step(
+def step[**P, T](
     work: Callable[P, T] | None = None,
     *,
     exact: bool = True,  # noqa: ARG001

@@ -15,16 +15,15 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 IDLE_S = 2.0
 
 
 class DaemonExecutor(Executor):
     """An executor that starts a daemon thread for each call."""
 
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Schedule the call. Raises OSError if the system cannot start a thread."""
         future, calls = Future[T](), [partial(fn, *args, **kwargs)]
 
@@ -81,13 +80,13 @@ class SerialDaemonExecutor(DaemonExecutor):
 DAEMONS = DaemonExecutor()
 
 
-async def to_daemon(function: Callable[..., T], *arguments: Any) -> T:
+async def to_daemon[T](function: Callable[..., T], *arguments: Any) -> T:
     """Run the function in a daemon thread, like `asyncio.to_thread`."""
     work: Callable[[], T] = partial(contextvars.copy_context().run, function, *arguments)
     return await asyncio.get_running_loop().run_in_executor(DAEMONS, without_stop_iteration, work)
 
 
-def without_stop_iteration(function: Callable[..., T], *arguments: Any) -> T:
+def without_stop_iteration[T](function: Callable[..., T], *arguments: Any) -> T:
     """Call a function for a future, which would refuse a `StopIteration` and stay pending."""
     try:
         return function(*arguments)

@@ -10,7 +10,7 @@ WINDOW_CHARS = 8192
 MAX_MATCH_CHARS = 64
 
 
-def match_starts(
+def match_starts[AnyStr: (bytes, str)](
     pattern: re.Pattern[AnyStr], first: AnyStr, text: AnyStr, start: int = 0
 ) -> Iterator[int]:
     """Yield where a pattern matches. Its matches must be short, and must not overlap.

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def shield(work: Awaitable[T]) -> asyncio.Future[T]:
+def shield[T](work: Awaitable[T]) -> asyncio.Future[T]:
     """Like `asyncio.shield`, which from Python 3.14 logs every error that follows a cancellation.
 
     Such errors are expected here, as when an aborted save stops its upload.

@@ -16,7 +16,7 @@ import reprlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from types import NoneType, UnionType
-from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import attrs
 import cattrs
@@ -26,7 +26,6 @@ from cattrs.v import format_exception
 
 from quiesce.util.errors import BadValue
 
-T = TypeVar("T")
 _ENCODE = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
 _DECODE = json.JSONDecoder().decode
 _QUICK_ENCODE, _QUICK_DECODE = msgspec.json.Encoder().encode, msgspec.json.Decoder().decode
@@ -55,7 +54,7 @@ class BadInput(ValueError):
         return type(self), (self.what, self.problems)
 
 
-def read(kind: type[T], data: object, what: str) -> T:
+def read[T](kind: type[T], data: object, what: str) -> T:
     """Convert `data` to an instance of the attrs class `kind`.
 
     Args:

@@ -16,7 +16,7 @@ import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from attrs import asdict, evolve
 
@@ -54,7 +54,6 @@ from quiesce.util.logs import logger
 from quiesce.util.shielding import shield
 
 log = logger("quiesce.storage")
-T = TypeVar("T")
 
 LIST_TIMEOUT_S = 1.0
 
@@ -192,10 +191,7 @@ class BaseDraft(ABC):
         )
 
 
-D = TypeVar("D", bound=BaseDraft)
-
-
-class BaseStore(Store, Generic[D]):
+class BaseStore[D: BaseDraft](Store):
     """The base class of all stores. Every operation that touches the root goes through `_run`."""
 
     _drafts: type[D]
@@ -216,7 +212,7 @@ class BaseStore(Store, Generic[D]):
         self._publishing: set[asyncio.Task[Publication]] = set()
 
     @abstractmethod
-    async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Run `function` exclusively, and to completion even if the caller is cancelled."""
 
     @abstractmethod

@@ -11,7 +11,6 @@ import contextvars
 import errno
 import os
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Generic, TypeVar
 
 from quiesce.storage.disk import durable
 from quiesce.util import portable
@@ -19,8 +18,7 @@ from quiesce.util.daemons import SerialDaemonExecutor
 
 RETRY_EVERY_S = 0.5
 
-T = TypeVar("T")
-Write = Callable[[Sequence[T]], Awaitable[None]]
+type Write[T] = Callable[[Sequence[T]], Awaitable[None]]
 
 
 def append_durably(fd: int, data: bytes, path: object) -> int:
@@ -41,13 +39,13 @@ def append_durably(fd: int, data: bytes, path: object) -> int:
     return offset
 
 
-def in_own_thread(write: Callable[[Sequence[T]], None]) -> Write[T]:
+def in_own_thread[T](write: Callable[[Sequence[T]], None]) -> Write[T]:
     """Make a blocking function async, so that a slow disk does not stop the event loop."""
     thread = SerialDaemonExecutor()
     return lambda lines: asyncio.get_running_loop().run_in_executor(thread, write, lines)
 
 
-class GroupCommit(Generic[T]):
+class GroupCommit[T]:
     """Calls `write` once for all callers that have arrived during its previous call."""
 
     def __init__(self, write: Write[T]) -> None:
@@ -81,7 +79,7 @@ class GroupCommit(Generic[T]):
                         written.set_result(None)
 
 
-class LineAppender(Generic[T]):
+class LineAppender[T]:
     """Writes lines in batches, and waits for a failing disk, because giving up would lose work.
 
     Args:

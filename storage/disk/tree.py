@@ -13,12 +13,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import wait
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from quiesce.storage.disk import durable
 from quiesce.util.daemons import DAEMONS
-
-T = TypeVar("T")
 
 MAX_THREADS = 16
 QUICK_S = 0.01  # about one fsync on a slow disk, or all of a part's fsyncs on a fast one
@@ -32,7 +29,7 @@ NOT_A_FILE = -1  # the size reported for a symlink, FIFO or other special file
 # wait for their own. On a fast disk that wait is negligible, and the threads cost more.
 
 
-def run_all(calls: Sequence[Callable[[], T]]) -> list[T]:
+def run_all[T](calls: Sequence[Callable[[], T]]) -> list[T]:
     """Run the calls in sequence for up to `QUICK_S`, and then the rest in parallel.
 
     Returns their results in order, or raises the first error.
@@ -43,7 +40,7 @@ def run_all(calls: Sequence[Callable[[], T]]) -> list[T]:
     return results + run_parallel(calls[len(results) :])
 
 
-def run_parallel(calls: Sequence[Callable[[], T]]) -> list[T]:
+def run_parallel[T](calls: Sequence[Callable[[], T]]) -> list[T]:
     """Run the calls in threads and return their results in order.
 
     If one fails, its error is raised only after all have finished.

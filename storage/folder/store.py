@@ -17,7 +17,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quiesce.fsm.ports.store import Fence, LogAccess, Publication
 from quiesce.storage.base.store import BaseStore
@@ -37,7 +37,6 @@ from quiesce.util.logs import logger
 from quiesce.util.shielding import shield
 
 log = logger("quiesce.storage")
-T = TypeVar("T")
 
 CLOSE_WAIT_S = 10.0
 _MAX_REUSABLE = 16
@@ -55,7 +54,7 @@ class DiskExecutor:
         self._disk = threading.Lock()
         self._running: set[asyncio.Task[Any]] = set()
 
-    async def run(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Run `function` exclusively in a thread. It completes even if the caller is cancelled."""
 
         def one_at_a_time() -> T:
@@ -64,7 +63,7 @@ class DiskExecutor:
 
         return await self.run_concurrently(function.__name__, one_at_a_time)
 
-    async def run_concurrently(self, name: str, function: Callable[[], T]) -> T:
+    async def run_concurrently[T](self, name: str, function: Callable[[], T]) -> T:
         """Run a long operation like `run`, but concurrently with other disk work."""
         task = asyncio.create_task(to_daemon(function))
         task.set_name(name.strip("_"))
@@ -169,7 +168,7 @@ class FolderStore(BaseStore[FolderDraft]):
         went_back = (record.at[0] for record in read_records(self.root) if record.on_purpose)
         return LogAccess(self.root, key, max(went_back, default=0))
 
-    async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Run `function` exclusively in a thread. It completes even if the caller is cancelled."""
         return await self._executor.run(function, *arguments)
 

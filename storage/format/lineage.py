@@ -11,15 +11,12 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import TypeVar
 
 from attrs import field, frozen
 
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
 from quiesce.fsm.ports.store import Fence, SnapshotSelector
 from quiesce.storage.format.names import Order, order_of
-
-T = TypeVar("T")
 
 _RETRY_HINT = "call restore() without the token, which is used up"
 
@@ -197,7 +194,7 @@ class StateBeforeRestore:
     chosen: bool
 
 
-def newest_intact(
+def newest_intact[T](
     eligible: Sequence[str], verified: Callable[[str], T], if_bad: str
 ) -> tuple[T | None, list[SnapshotRejected]]:
     """Return `verified(id)` of the newest usable snapshot, and the errors of the newer ones.

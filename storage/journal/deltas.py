@@ -10,14 +10,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from attrs import frozen
 from msgspec import Struct
 
 from quiesce.util.reply import Reply
-
-T = TypeVar("T")
 
 PROBE_CHARS = 48  # a shorter match is not worth its two numbers
 # The recursion depth. Two levels find what a sliding window retained, and the tool definitions
@@ -493,7 +491,7 @@ def _spliced(
 
 
 @frozen
-class GrowingList(Generic[T]):
+class GrowingList[T]:
     """A list, or an increment to one.
 
     Attributes:

@@ -14,7 +14,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar
+from typing import Any, Literal, NamedTuple, Self
 from urllib.parse import unquote
 
 from attrs import evolve, field, frozen
@@ -34,8 +34,6 @@ from quiesce.storage.journal.seeds import new_seed
 from quiesce.storage.journal.unrecorded import Unrecorded
 from quiesce.storage.journal.url_keys import UrlKeys, converted, spells_out
 from quiesce.util.reply import Reply, call_id, call_number
-
-T = TypeVar("T")
 
 _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
 # What plays the rollout: a loop in an agent server, a program, or a loop in the trainer's process.
@@ -262,7 +260,7 @@ class Beginning:
 
 
 @frozen
-class IncrementalHistory(Generic[T]):
+class IncrementalHistory[T]:
     """An immutable copy of a growing history, or of a part that continues one (H4).
 
     Attributes:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from errno import EAGAIN, ENOENT
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar, get_args
+from typing import Any, Literal, Self, get_args
 
 from attrs import define, field
 
@@ -26,8 +26,6 @@ from quiesce.storage.format.lineage import LineageRecord
 from quiesce.storage.format.manifest import BadManifest, Manifest, decode
 from quiesce.storage.parts.part import SavedFolder
 from quiesce.util.jsontext import appender, line
-
-T = TypeVar("T")
 
 Operation = Literal[
     "open",
@@ -432,7 +430,7 @@ class MemoryStore(BaseStore[MemoryDraft]):
         self.faults = Faults()
         super().__init__(MemoryRoot(self.disk, self), keep_latest)
 
-    async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call `function` inline, after injecting any fault for the operation of that name."""
         if (operation := function.__name__.strip("_")) in OPERATIONS:
             self.faults.check(operation)

@@ -17,11 +17,9 @@ that kind through `upgraded` where it is decoded. What needs more than one recor
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from quiesce.storage.upgrade import records
-
-T = TypeVar("T")
 
 # By the kind of record, and then by the last release that wrote the old form, oldest first. Most
 # records carry no version, so a conversion returns its argument unless it recognizes that form.
@@ -39,7 +37,7 @@ CONVERSIONS: Mapping[str, Mapping[str, Callable[[Any], Any]]] = {
 }
 
 
-def upgraded(kind: str, record: T) -> T:
+def upgraded[T](kind: str, record: T) -> T:
     """Return a stored record in the present form. That is the same object if it has that form.
 
     Raises:

@@ -95,7 +95,6 @@ _MOVED_SINCE = {
     "fsm.ports.secrets": "util.secrets",
     "fsm.ports.shielding": "util.shielding",
     "fsm.ports.strict": "util.strict",
-    "fsm.ports.syntax": "util.syntax",
     "jobs.verifiers_agent": "integrations.verifiers",
     "participants.cancellation": "util.cancellation",
     "participants.error_log": "util.error_log",

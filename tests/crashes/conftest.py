@@ -6,7 +6,6 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -14,7 +13,6 @@ from tests import sampling
 from tests.crashes.disk import FILE_SYSTEMS, Disk, skip_without
 
 HERE = Path(__file__).parent
-T = TypeVar("T")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -31,7 +29,7 @@ def quickly() -> Iterator[None]:
 
 
 @pytest.fixture
-def sample(request: pytest.FixtureRequest) -> Callable[[Sequence[T], int], list[T]]:
+def sample[T](request: pytest.FixtureRequest) -> Callable[[Sequence[T], int], list[T]]:
     """Return `sample(cases, count)`, which picks `count` cases and keeps their order."""
     return partial(sampling.some, of=request.node.nodeid)
 

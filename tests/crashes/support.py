@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -19,7 +19,6 @@ from tests.folders import folders
 Sample = Callable[[Sequence[Any], int], list[Any]]
 Tried = Callable[[], None]
 HEALS_AFTER_S = 200.0  # This is longer than every deadline.
-T = TypeVar("T")
 
 
 async def disturbed_save(trainer: DiskFaultTrainer, disk: FaultyDisk) -> SaveOutcome:
@@ -38,7 +37,7 @@ async def disturbed_save(trainer: DiskFaultTrainer, disk: FaultyDisk) -> SaveOut
     return outcome
 
 
-async def on(disk: FaultyDisk, work: Awaitable[T]) -> T:
+async def on[T](disk: FaultyDisk, work: Awaitable[T]) -> T:
     """Await `work` with the faulty disk installed. The disk is healthy again afterwards."""
     healing = asyncio.get_running_loop().call_later(HEALS_AFTER_S, disk.heal)
     with pytest.MonkeyPatch.context() as patch:

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import pairwise
-from typing import TypeVar
 
 import pytest
 
@@ -35,7 +34,6 @@ from tests.model.table_mutants import _with_row, row_mutants
 
 # Pairs of (servers, faults). The small sizes kill most mutants, and the last size is decisive.
 SIZES = ((2, 0), (1, 1), (2, 1))
-T = TypeVar("T")
 Say = Callable[[str, str], None]
 
 # Actions that can be dropped or swapped without violating a rule, and why.
@@ -116,7 +114,7 @@ def _explorer_against(table: StateTable, hold: StateTable) -> str:
     return _explorer(table, hold=hold)
 
 
-def _first(mutant: T, killers: Iterable[Callable[[T], str]]) -> str:
+def _first[T](mutant: T, killers: Iterable[Callable[[T], str]]) -> str:
     return next((found for killer in killers if (found := killer(mutant))), "")
 
 

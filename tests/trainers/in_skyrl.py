@@ -8,15 +8,11 @@ It trains for two shuffled epochs, and evaluates on games that have the ids of t
 import asyncio
 import multiprocessing
 import sys
-import typing
 from importlib.metadata import version
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-import typing_extensions
-
-typing.TypedDict = typing_extensions.TypedDict  # On Python 3.11, pydantic rejects SkyRL's choice.
 # The real module needs flash-attn.
 sys.modules["skyrl.backends.skyrl_train.workers.fsdp.fsdp_worker"] = Mock()
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "skyrl"))

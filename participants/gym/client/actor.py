@@ -12,7 +12,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from attrs import evolve
@@ -43,10 +43,6 @@ from quiesce.participants.gym.protocol.deltas import DeltaReceiver, expand_repor
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
 from quiesce.util.secrets import bearer
 
-T = TypeVar("T")
-
-M = TypeVar("M", bound=wire.Control)
-P = TypeVar("P", bound=wire.Precopy)
 Reports = dict[str, wire.Report]  # by server name
 LeftS = Callable[[], float]
 
@@ -485,7 +481,9 @@ class GymCoordinator:
         missed = [name for name in messages if name not in relayed]
         return relayed | await gather({n: operate(operation, servers[n], message) for n in missed})
 
-    async def _collect(self, operation_for: Callable[[str], str], message: P) -> Reports:
+    async def _collect[P: wire.Precopy](
+        self, operation_for: Callable[[str], str], message: P
+    ) -> Reports:
         """Have all servers write their state for a snapshot, and return their reports by name.
 
         `operation_for` maps a server's name to the operation to send, such as "precopy". Policy
@@ -508,7 +506,9 @@ class GymCoordinator:
         policies = merge.drop_false_lineage_lost(await collect("policy"))
         return both["agent"] | policies | both["resource"]
 
-    async def _request_reports(self, operations: Mapping[str, str], message: P) -> Reports:
+    async def _request_reports[P: wire.Precopy](
+        self, operations: Mapping[str, str], message: P
+    ) -> Reports:
         """Send each server its operation, and return its complete report.
 
         Both sides send only what the other does not have yet (W20).
@@ -547,7 +547,7 @@ class GymCoordinator:
                 forget(name)  # It is unknown what arrived, so exchange everything next time.
         return {name: reports[name] for name in requests}
 
-    async def _call_in_order(
+    async def _call_in_order[M: wire.Control](
         self,
         message: M,
         call: Callable[[GymServer, M], Coroutine[Any, Any, wire.Report]],
@@ -558,7 +558,7 @@ class GymCoordinator:
             reports |= await gather_or_cancel({at.name: call(at, timed) for at in servers})
         return reports
 
-    def _in_stop_order(self, message: M) -> Iterator[tuple[list[GymServer], M]]:
+    def _in_stop_order[M: wire.Control](self, message: M) -> Iterator[tuple[list[GymServer], M]]:
         """Yield the servers of each kind, and the message with the time that is left by then."""
         left_s = _countdown(message.timeout_s)
         for kind in wire.STOP_ORDER:
@@ -1074,7 +1074,7 @@ class GymCoordinator:
         )
         return {name: copy for name, copy in copies.items() if copy is not None}
 
-    async def _post_if_served(
+    async def _post_if_served[T](
         self, server: GymServer, route: str, message: Any, response_type: type[T], timeout_s: float
     ) -> T | None:
         """Call an optional route, and return None if the server does not have it."""

@@ -10,7 +10,7 @@ import contextlib
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from attrs import define, evolve, frozen
 
@@ -21,7 +21,6 @@ from quiesce.participants.gym.client.client import GymClient, cancel_all
 from quiesce.participants.gym.client.health import CHECK_TIMEOUT_S, Liveness
 from quiesce.participants.gym.protocol import placement, weights, wire
 
-T = TypeVar("T")
 Occasion = Literal["periodic", "requested", "deadline", "pause"]
 
 PROMPT_S = 0.25  # the shortest time that a server gets to respond
@@ -147,7 +146,7 @@ class Attendance:
         """Return whether the server is held already, and waits for the next save."""
         return self._servers[name].is_held
 
-    async def run(
+    async def run[T](
         self, fence: Fence, step: Callable[[], Coroutine[Any, Any, T]], *, excuses: bool = True
     ) -> T:
         """Run a step that is safe to repeat, and start it again without servers that are blocked.
@@ -310,7 +309,7 @@ class Attendance:
         address = self._client.servers[name]
         await self._client.post_for_report(address, route, message, LATE_TIMEOUT_S)
 
-    def detach(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def detach[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a request in the background. If it fails, a newer fence or the lease ends a hold."""
         task = asyncio.create_task(work)
         self._tasks.add(task)

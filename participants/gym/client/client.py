@@ -13,7 +13,7 @@ import os
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import httpx
 import msgspec
@@ -34,7 +34,6 @@ from quiesce.util.parsing import check_choice
 from quiesce.util.secrets import bearer, redacted_url
 
 log = logger("quiesce.gym")
-T = TypeVar("T")
 
 SHOWN = 8  # only the slowest servers of each operation are reported, since there may be a thousand
 BETWEEN_STEPS = frozenset({"renew", "status"})
@@ -301,7 +300,7 @@ class GymClient:
         self.on_response(server.name, report.instance)
         return report
 
-    async def post(
+    async def post[T](
         self, server: GymServer, route: str, message: Any, kind: type[T], timeout_s: float
     ) -> T:
         """POST a control message, and parse the response as `kind`."""
@@ -391,7 +390,7 @@ async def cancel_all(tasks: Iterable[asyncio.Task[Any] | None]) -> None:
     await asyncio.gather(*running, return_exceptions=True)
 
 
-async def gather_or_cancel(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
+async def gather_or_cancel[T](calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
     """Run the calls concurrently. The first failure cancels the others and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
@@ -413,7 +412,7 @@ async def gather_refusals(calls: Mapping[str, Coroutine[Any, Any, Any]]) -> dict
     return refusals
 
 
-async def gather_all(calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
+async def gather_all[T](calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str, T]:
     """Run all calls to completion and return their results, or raise one error for all refusals.
 
     That error is `Unavailable` only if every refusal was.
@@ -448,7 +447,7 @@ def _check_servers(servers: Iterable[GymServer]) -> tuple[GymServer, ...]:
     return listed
 
 
-def _read(kind: type[T], response: httpx.Response, server: GymServer, route: str) -> T:
+def _read[T](kind: type[T], response: httpx.Response, server: GymServer, route: str) -> T:
     """Parse a response as `kind`. Raises `Refused` for an error or an unexpected body."""
     try:
         body = loads(response.content)

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Set
 from functools import lru_cache
-from typing import TypeVar
 
 from attrs import evolve
 
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.deltas import DeltaSender, TrackedDict, by_rollout
-
-P = TypeVar("P", bound=wire.Precopy)
 
 CACHED_HOMES = 1 << 19
 FEW_REPLICAS = 4  # For so few, a cache that outlives its rollouts is not worth its memory.
@@ -55,7 +52,7 @@ class PolicyIndex:
                     self._shares[name].put(rollout_id, line)
         self._changed.clear()
 
-    def attach(self, policy: str, message: P) -> P:
+    def attach[P: wire.Precopy](self, policy: str, message: P) -> P:
         """Return the message with what has changed since the last one to this policy server."""
         changed, delta = self._senders[policy].changes_since(self._senders[policy].now)
         return evolve(message, continuations=tuple(changed["continuations"].values()), delta=delta)

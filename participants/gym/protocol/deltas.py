@@ -10,15 +10,13 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import compress, filterfalse
 from operator import attrgetter, is_not
-from typing import Any, Generic, TypeVar
+from typing import Any
 from uuid import uuid4
 
 from attrs import evolve
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
-
-V = TypeVar("V")
 
 Changes = dict[str, None]  # an ordered set of the names whose entries have changed
 
@@ -28,7 +26,7 @@ MAPPINGS, TUPLES = ("revisions", "rows"), ("continuations", "finished")
 # -- tracking changes ------------------------------------------------------------------------------
 
 
-class TrackedDict(Generic[V]):
+class TrackedDict[V]:
     """A dict that records changes. Read `entries` directly, but change it only through methods.
 
     It lets a pause skip unchanged rollouts. With thousands of parked rollouts, comparing each with
@@ -74,14 +72,14 @@ class TrackedDict(Generic[V]):
             self.mark_dirty(name)
 
 
-def changed_names(old: Mapping[str, V], new: Mapping[str, V]) -> list[str]:
+def changed_names[V](old: Mapping[str, V], new: Mapping[str, V]) -> list[str]:
     """Return the added, changed and removed names, without a Python loop over identical values."""
     others = compress(new, map(is_not, map(old.get, new), new.values()))
     names = [name for name in others if name not in old or old[name] != new[name]]
     return [*names, *filterfalse(new.__contains__, old)]
 
 
-def by_rollout(lines: Sequence[V]) -> dict[str, V]:
+def by_rollout[V](lines: Sequence[V]) -> dict[str, V]:
     return dict(zip(map(attrgetter("rollout_id"), lines), lines, strict=True))
 
 

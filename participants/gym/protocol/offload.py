@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from quiesce.participants.gym.protocol import wire
-
-T = TypeVar("T")
 
 LONG_BYTES, LONG_LISTS = 1 << 16, 500  # a few ms of work
 
 
-async def offload_if_long(message: Any, work: Callable[[], T]) -> T:
+async def offload_if_long[T](message: Any, work: Callable[[], T]) -> T:
     """Return `work()`, running it in a thread if the message that it processes is long.
 
     `message` may also be a dict of messages by server name. It must not change meanwhile.
@@ -21,7 +19,7 @@ async def offload_if_long(message: Any, work: Callable[[], T]) -> T:
     return await offload_if(_is_long(message), work)
 
 
-async def offload_if(is_long: bool, work: Callable[[], T]) -> T:
+async def offload_if[T](is_long: bool, work: Callable[[], T]) -> T:
     """Return `work()`, running it in a thread if `is_long`."""
     return await asyncio.to_thread(work) if is_long else work()
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import reduce
-from typing import Any, Generic, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from attrs import define, field, frozen
 
@@ -39,12 +39,8 @@ class Growable(Protocol):
         """Return this history with an increment applied. This is the inverse of `since`."""
 
 
-H = TypeVar("H", bound=Growable)
-S = TypeVar("S")
-
-
 @frozen
-class SavedIncrements(Generic[H]):
+class SavedIncrements[H: Growable]:
     """One rollout's history, as the JSON lines over which a snapshot split it.
 
     Attributes:
@@ -59,7 +55,7 @@ class SavedIncrements(Generic[H]):
 
 
 @define(eq=False)
-class _SplitRecord(Generic[H]):
+class _SplitRecord[H: Growable]:
     """A rollout's history that is too long for one JSON line of a snapshot.
 
     Attributes:
@@ -111,7 +107,7 @@ def _reaches(kept: tuple[int, ...], begin: tuple[int, ...]) -> bool:
     return all(now >= then for now, then in zip(kept, begin, strict=True))
 
 
-class GrowingRecords(Generic[H]):
+class GrowingRecords[H: Growable]:
     """Splits rollouts' growing histories into JSON lines, so a save rewrites only changed ones.
 
     Args:
@@ -257,7 +253,7 @@ def key_of(record: Any) -> str:
     return ""
 
 
-def join_increments(
+def join_increments[S, H: Growable](
     lines: Iterable[tuple[str, int, S, H]],
 ) -> Iterator[tuple[S, SavedIncrements[H]]]:
     """Reassemble each rollout's history from the JSON lines over which a snapshot split it.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from attrs import frozen
 
@@ -52,9 +52,6 @@ class _HasRow(Protocol):
     def row(self) -> str: ...
 
 
-C = TypeVar("C", bound=_HasRow)
-
-
 @frozen
 class FinishedCall:
     """The digest of a model call's request, and the key of its token row."""
@@ -64,7 +61,7 @@ class FinishedCall:
 
 
 @frozen
-class SavedLedger(Generic[C]):
+class SavedLedger[C: _HasRow]:
     """A rollout's model calls by number. `lines` has its records in the snapshot, by file."""
 
     attempt_index: int
@@ -77,7 +74,7 @@ class SavedLedger(Generic[C]):
         return tuple(self.calls[number].row for number in sorted(self.calls))
 
 
-def read_part(
+def read_part[C: _HasRow](
     read: Read, new_call: Callable[[str, str], C]
 ) -> tuple[dict[str, SavedLedger[C]], wire.Report]:
     """Return each rollout's ledger, and a report. Raises ValueError if the files are invalid.
@@ -101,7 +98,7 @@ def report_of(rows: Mapping[str, tuple[str, ...]]) -> wire.Report:
     return wire.Report(phase="", counts=counts, rows=dict(rows))
 
 
-def _ledgers(
+def _ledgers[C: _HasRow](
     records: Iterable[Any], new_call: Callable[[str, str], C]
 ) -> Iterator[tuple[str, SavedLedger[C]]]:
     """Parse the records of ledger.jsonl, and yield each rollout's id and ledger."""

@@ -10,7 +10,7 @@ import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quiesce.checks.drill.received import Received, received_difference
 from quiesce.checks.drill.report import Crash, Interruption
@@ -40,7 +40,6 @@ from quiesce.storage.folder.store import FolderStore
 from quiesce.util.daemons import to_daemon
 from quiesce.util.reply import call_number
 
-T = TypeVar("T")
 Crashed = tuple[dict[int, Crash], dict[int, RunReply]]
 
 SAVE_S = 120.0
@@ -268,14 +267,16 @@ def model_calls(reply: RunReply) -> int:
     return max(map(call_number, calls), default=0)
 
 
-async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def all_of[T](work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run coroutines at once and return their results. The first error cancels the others."""
     async with running(work) as tasks:
         return await asyncio.gather(*tasks)
 
 
 @contextlib.asynccontextmanager
-async def running(work: Iterable[Coroutine[Any, Any, T]]) -> AsyncIterator[list[asyncio.Task[T]]]:
+async def running[T](
+    work: Iterable[Coroutine[Any, Any, T]],
+) -> AsyncIterator[list[asyncio.Task[T]]]:
     """Run coroutines until the block ends."""
     tasks = [asyncio.create_task(coroutine) for coroutine in work]
     try:

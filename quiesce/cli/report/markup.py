@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from html import escape
-from typing import TypeAlias
 
 from attrs import frozen
 
@@ -16,7 +15,7 @@ class Markup:
     source: str
 
 
-Content: TypeAlias = "Markup | str | Iterable[Content] | None"
+type Content = Markup | str | Iterable[Content] | None
 
 
 def tag(name: str, /, *children: Content, **attributes: object) -> Markup:

@@ -14,7 +14,7 @@ import hashlib
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from attrs import evolve
 
@@ -37,7 +37,6 @@ from quiesce.sandboxes.terminal.session import (
 from quiesce.util.daemons import to_daemon
 from quiesce.util.shielding import shield
 
-T = TypeVar("T")
 _NEWEST = "newest"
 # Harbor's own random names, none of which is used on both sides of a model call.
 _RANDOM_NAMES = re.compile(r"(?<=paste-)[0-9a-f]{32}|(?<=_EOF_)[0-9a-f]{8}")
@@ -165,12 +164,12 @@ class TrialRecorder:
         if self._limit and not self._limit[0].expired():
             self._limit[0].reschedule(self._began_s + self._limit[1])
 
-    def _recorded(self, request: str, call: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+    def _recorded[T](self, request: str, call: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         # With a context of its own, a call's key does not depend on the calls before it. A
         # restored program does not repeat those.
         return asyncio.create_task(recorded(request, call), context=self._context.copy())
 
-    async def call_model(self, request: str, call: Callable[[], Awaitable[T]]) -> T:
+    async def call_model[T](self, request: str, call: Callable[[], Awaitable[T]]) -> T:
         """Return a request's recorded reply, or make the call and save the sandbox meanwhile."""
         key = self._digest(request)
         began_s = await self._recorded(f"time {key}", lambda: asyncio.sleep(0, self._elapsed_s()))

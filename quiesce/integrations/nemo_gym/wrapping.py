@@ -6,7 +6,7 @@ import functools
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import httpx
 from attrs import field, frozen
@@ -46,7 +46,6 @@ from quiesce.util.secrets import (
 )
 
 log = logger("quiesce.gym.nemo")
-S = TypeVar("S")  # a SimpleServer of nemo_gym
 
 MODELS = "responses_api_models"
 
@@ -134,7 +133,7 @@ class NemoSettings:
 # -- wrapping --------------------------------------------------------------------------------------
 
 
-def checkpointed_nemo_server(
+def checkpointed_nemo_server[S](
     stock: type[S],
     *,
     sessions: Sessions | Iterable[str] | None = None,

@@ -15,7 +15,7 @@ import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 import ray
 from attrs import define, evolve, field
@@ -59,7 +59,6 @@ from quiesce.util.daemons import to_daemon
 from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
 
-T = TypeVar("T")
 log = logger("quiesce.job")
 
 FORWARDED_VARIABLES = ("OPENAI_", "ANTHROPIC_")  # prefixes; model clients read these
@@ -192,7 +191,7 @@ class RayLauncher(Launcher):
     async def notices(self) -> list[Notice]:
         return [await to_daemon(ray_drain)]
 
-    async def read(self, engine: Engine, reader: Callable[[Path], Awaitable[T]]) -> T:
+    async def read[T](self, engine: Engine, reader: Callable[[Path], Awaitable[T]]) -> T:
         """Return `reader(root)`, after downloading files that nodes sent to a bucket, if needed."""
         try:
             return await reader(self.root)

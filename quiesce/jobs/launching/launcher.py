@@ -6,15 +6,13 @@ import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from quiesce.engine.engine import Engine
 from quiesce.engine.preemption import Notice
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.participants.gym.participant import JobGym
-
-T = TypeVar("T")
 
 START_TIMEOUT_S = 1800.0  # a tool may load a model; a server that fails is reported at once
 
@@ -59,7 +57,7 @@ class Launcher(ABC):
         """Move servers off hosts that are about to shut down, while the block runs."""
         yield
 
-    async def read(self, _engine: Engine, reader: Callable[[Path], Awaitable[T]], /) -> T:
+    async def read[T](self, _engine: Engine, reader: Callable[[Path], Awaitable[T]], /) -> T:
         """Return `reader(root)`, after fetching any files of the newest snapshot that it needs."""
         return await reader(self.root)
 

@@ -21,7 +21,6 @@ import cloudpickle
 from starlette.datastructures import State
 
 from quiesce.jobs.launching.rebuilding import reduce_as_new
-from quiesce.util.syntax import statements_of
 
 MAIN = "__main__"
 # A copy of one of these is as good as the original, or cloudpickle refers to it by name itself.
@@ -238,7 +237,7 @@ def _guarded_script() -> _Script | None:
     path = getattr(sys.modules[MAIN], "__file__", None)
     try:
         script = _Script(path, Path(path).read_bytes()) if path else None
-        statements = statements_of(script.source) if script else []
+        statements = ast.parse(script.source).body if script else []
     except (OSError, SyntaxError, ValueError):
         return None
     conditions = (

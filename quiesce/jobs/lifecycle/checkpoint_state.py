@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 from attrs import evolve, frozen
 
@@ -34,7 +34,6 @@ from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 
-T = TypeVar("T")
 
 # A participant with one of these changes while rollouts play, so it has no state "after a step".
 PAUSE_HOOKS = ("pause", "prepare", "drain", "renew", "fence", "take_over", "leave_out_silent")
@@ -77,7 +76,7 @@ class _MemoryPart:
     def remaining_s(self) -> float:
         return math.inf
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
+    async def in_thread[T](self, function: Callable[[], T]) -> T:
         return await to_daemon(function)
 
     @cached_property

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from aiohttp import BaseConnector, ClientOSError, SocketTimeoutError, StreamReader
@@ -26,8 +26,6 @@ from quiesce.replay.patches.replacing import (
     report_websocket,
 )
 from quiesce.replay.stream_progress import StreamProgress, progress_of
-
-T = TypeVar("T")
 
 
 def install() -> None:
@@ -138,7 +136,7 @@ class _YieldingReader(StreamReader):
     def _left_bytes(self) -> int:
         return self._protocol.body_bytes - (self.total_bytes - self._size)
 
-    async def _read(self, reading: Awaitable[T]) -> T:
+    async def _read[T](self, reading: Awaitable[T]) -> T:
         """Await a read, then yield to other runs if it crossed an `YIELD_EVERY_BYTES` boundary."""
         begin = self.total_bytes - self._size
         data = await reading

@@ -11,7 +11,6 @@ import posixpath
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from attrs import define, evolve, frozen
 
@@ -36,8 +35,6 @@ from quiesce.util.logs import logger
 from quiesce.util.shielding import shield
 
 log = logger("quiesce.sandbox")
-Opened = TypeVar("Opened")
-Running = TypeVar("Running", bound=RunningSandbox)
 
 # Inside a sandbox, this folder holds our scripts, the real shells and a link to Python.
 INSTALL_DIR = "/.quiesce"
@@ -229,14 +226,14 @@ class _Program(RunningSandbox):
 
 
 @define
-class _Started(Generic[Opened, Running]):
+class _Started[Opened, Running: RunningSandbox]:
     claim: LockedFolder
     stack: contextlib.AsyncExitStack
     opening: asyncio.Task[Opened]
     program: Running | None = None
 
 
-class BaseSandbox(ABC, Generic[Opened, Running]):
+class BaseSandbox[Opened, Running: RunningSandbox](ABC):
     """A `CommandSandbox` whose states are stored in snapshots. Subclasses create the sandboxes."""
 
     def __init__(self, scratch: Scratch, max_bytes: int) -> None:
@@ -261,10 +258,10 @@ class BaseSandbox(ABC, Generic[Opened, Running]):
     ) -> Running:
         """Bring a new sandbox to `state`, and start its program."""
 
-    async def _close(self, folder: Path) -> None:
+    async def _close(self, folder: Path) -> None:  # noqa: B027
         """Remove what outlives this process, even if `_open` failed or its process has died."""
 
-    async def _remove_orphans(self) -> None:
+    async def _remove_orphans(self) -> None:  # noqa: B027
         """Remove the sandboxes whose host folder is gone."""
 
     async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
@@ -332,7 +329,7 @@ class BaseSandbox(ABC, Generic[Opened, Running]):
             # Wait last, because a provider's `exec` may not return until its container is gone.
             await asyncio.gather(*running, return_exceptions=True)
 
-    async def forget(self, states: Sequence[State]) -> None:
+    async def forget(self, states: Sequence[State]) -> None:  # noqa: B027
         """Do nothing, because these states are deleted with their snapshots."""
 
     def _program(self, name: str) -> Running:

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from time import monotonic
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from attrs import evolve, field, frozen
 from msgspec import Struct
@@ -34,8 +34,7 @@ from quiesce.sandboxes.backends.services import Container, HealthCheck, Service,
 from quiesce.util.daemons import to_daemon
 from quiesce.util.secrets import redacted_urls
 
-T = TypeVar("T")
-PerTask: TypeAlias = Callable[[Mapping[str, Any]], T] | T
+type PerTask[T] = Callable[[Mapping[str, Any]], T] | T
 
 LABEL = "quiesce.scratch"
 HOSTNAME = "sandbox"

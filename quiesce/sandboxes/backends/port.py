@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar, cast, runtime_checkable
+from typing import Any, Protocol, cast, runtime_checkable
 
 import msgspec
 from attrs import evolve, field, frozen
@@ -13,8 +13,6 @@ from attrs import evolve, field, frozen
 from quiesce.sandboxes.backends.contents import Contents
 from quiesce.util.daemons import to_daemon
 
-T = TypeVar("T")
-S = TypeVar("S", bound="Sandbox")
 Send = Callable[[bytes], Awaitable[bytes]]  # sends a request to the tool and returns its response
 PING = b'{"operation": "ping", "data_bytes": 0}'  # a request that only a dead sandbox fails
 SHORT_BYTES = 1 << 16  # parsing less takes less time than handing it to a thread
@@ -212,7 +210,7 @@ class TaskSandbox(ABC):
         """Return a function that runs commands in each sidecar of the named sandbox, by service."""
 
 
-def sandbox_of(sandbox: S, task: Mapping[str, Any]) -> S:
+def sandbox_of[S: "Sandbox"](sandbox: S, task: Mapping[str, Any]) -> S:
     """Return the sandbox that runs a task. One that cannot run all tasks may name another."""
     return cast("S", sandbox.for_task(task)) if isinstance(sandbox, TaskSandbox) else sandbox
 
@@ -299,7 +297,7 @@ class _ErrorResponse(msgspec.Struct):
     error: str
 
 
-async def call_tool(
+async def call_tool[T](
     send: Send, kind: type[T], data: bytes = b"", **request: Any
 ) -> tuple[T, bytes]:
     """Send a request, such as a file scan, to quiesce's helper script inside the sandbox.
@@ -316,7 +314,7 @@ async def call_tool(
     return await to_daemon(parse_response, response, kind)
 
 
-def parse_response(response: bytes, kind: type[T]) -> tuple[T, bytes]:
+def parse_response[T](response: bytes, kind: type[T]) -> tuple[T, bytes]:
     """Split a response into its JSON line, decoded as `kind`, and the bytes after it."""
     line, _, data = response.partition(b"\n")
     try:

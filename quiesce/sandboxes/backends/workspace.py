@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, filterfalse, pairwise
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 from attrs import asdict, field, frozen
@@ -46,7 +46,6 @@ from quiesce.sandboxes.backends.restore_plan import (
 from quiesce.storage.upgrade import upgraded
 from quiesce.util.daemons import to_daemon
 
-T = TypeVar("T")
 Chunk = tuple[str, int, int]  # path, number, length
 VERSION = 2  # of a state's value and its pages
 BATCH_BYTES, BATCH_ITEMS = 1 << 24, 4096  # limits per request
@@ -474,7 +473,7 @@ class Workspace:
         Raise SandboxError if it is damaged, or was saved from another sandbox image.
         """
 
-        def read(digest: str, kind: type[T]) -> T:
+        def read[T](digest: str, kind: type[T]) -> T:
             """Decode the JSON stored under this digest as `kind`."""
             return msgspec.json.decode(contents.get(digest), type=kind)
 
@@ -695,7 +694,7 @@ def _growth(
     }
 
 
-def _batches(sized: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
+def _batches[T](sized: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
     """Group (item, size in bytes) pairs into lists of items small enough for one request."""
     batch, size_bytes = list[T](), 0
     for item, length in sized:

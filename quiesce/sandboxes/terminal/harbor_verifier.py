@@ -1,6 +1,6 @@
 """Runs the verifier of a Harbor task, and reads its rewards. Harbor itself is not needed.
 
-Harbor's verifier needs its trial's folders and Python 3.12, and a reward must not depend on what is
+Harbor's verifier needs its trial's folders, and a reward must not depend on what is
 installed. So this module repeats its steps, and tests/terminal compares the two.
 """
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from attrs import field, frozen
@@ -11,7 +11,6 @@ from quiesce.sandboxes.backends.archive import StateArchive
 from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.port import State
 
-T = TypeVar("T")
 Chunks = tuple[str, ...]  # the digests of a value's consecutive pieces in `Contents`
 CHUNK_BYTES = 1 << 20
 
@@ -117,7 +116,7 @@ class SavedTerminal:
         starts = range(0, len(data), CHUNK_BYTES)
         return tuple(self.contents.add(data[start : start + CHUNK_BYTES]) for start in starts)
 
-    def load(self, chunks: Chunks, kind: type[T]) -> T:
+    def load[T](self, chunks: Chunks, kind: type[T]) -> T:
         """Read a value that `store` has added."""
         return msgspec.msgpack.decode(b"".join(map(self.contents.get, chunks)), type=kind)
 

@@ -16,7 +16,7 @@ import os
 from collections import defaultdict
 from collections.abc import Coroutine, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from attrs import define, evolve, field, frozen
@@ -65,7 +65,6 @@ from quiesce.util.daemons import to_daemon
 from quiesce.util.reply import body_digest
 from quiesce.util.shielding import shield
 
-T = TypeVar("T")
 TERMINALS = "terminals"
 FORK_ADVICE = "Forks need forkable=True, and with live processes also gVisor or reexecute=True"
 TEXT_BYTES = 1 << 20
@@ -156,7 +155,7 @@ class TerminalServer(Part[SavedTerminal]):
     def _capabilities(self) -> wire.Capabilities:
         return self.gate.capabilities("stateless", "per_session")
 
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def _spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that `aclose` waits for."""
         self._tasks.add(task := asyncio.create_task(work))
         task.add_done_callback(self._tasks.discard)

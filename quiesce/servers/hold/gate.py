@@ -12,7 +12,7 @@ import math
 import threading
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 from uuid import uuid4
 
 from attrs import evolve, frozen
@@ -53,8 +53,7 @@ MAX_SHOWN = 80  # the most characters of a refused name that an error quotes
 STRAGGLER_SHARE = 0.9  # share of prepare's timeout for stragglers; the rest is for responding (H8)
 FENCE_WAIT_S = 5.0  # how long a restore waits for calls of runs that it will close (H8)
 RECOUNT_S = 0.01  # counting thousands of blockers after each change would stall the server
-M = TypeVar("M", bound=wire.Control)
-Work = Callable[[M], Coroutine[Any, Any, wire.Report]]
+type Work[M: wire.Control] = Callable[[M], Coroutine[Any, Any, wire.Report]]
 _Write = Callable[[wire.Commit, PartExport, threading.Event], Coroutine[Any, Any, wire.Report]]
 
 
@@ -415,7 +414,7 @@ class ServerGate:
         """Drop the state that a restore has loaded, and let the earlier work continue."""
         return await self._once("rollback", message, lambda _: self._release(hold.ROLLBACK))
 
-    async def _once(
+    async def _once[M: wire.Control](
         self, name: str, message: M, work: Work[M], *, take_over: bool = False
     ) -> wire.Report:
         """Run an operation once per save or restore, and give a retry the same response (H2).
@@ -439,7 +438,7 @@ class ServerGate:
             )
         return await shield(recorded.task)
 
-    async def _perform(self, name: str, message: M, work: Work[M]) -> wire.Report:
+    async def _perform[M: wire.Control](self, name: str, message: M, work: Work[M]) -> wire.Report:
         """Run `work(message)`, or raise Refused if the message is no longer allowed."""
         self._check(name, message)  # a newer message may have arrived before this task began
         return await work(message)

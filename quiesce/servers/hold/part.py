@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from attrs import asdict, field, frozen
 
@@ -29,8 +29,6 @@ from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import incarnation_name, read_identity
 from quiesce.storage.parts.part import SavedFolder
 from quiesce.util.daemons import to_daemon
-
-T = TypeVar("T")
 
 OTHER_ROOT = "check that this server has the job's snapshot folder, and that its volume is mounted"
 AUDITED = 64  # the rollouts that each save checks for changes that were never marked
@@ -91,7 +89,7 @@ class SavedLines:
         return sum(location.length for location in self.locations.values())
 
 
-class Part(Protocol[T]):
+class Part[T](Protocol):
     """The synchronous hooks by which `ServerGate` pauses, saves and restores a server's state."""
 
     kind: wire.Kind
@@ -199,7 +197,7 @@ def trusted_json_line(value: Any) -> bytes:
         return text.encode() + b"\n"
 
 
-async def run_disk_io(work: Callable[..., T], root: Path, *arguments: Any) -> T:
+async def run_disk_io[T](work: Callable[..., T], root: Path, *arguments: Any) -> T:
     """Run `work(root, *arguments)` in a thread.
 
     The path in an OSError is made relative to the root, because callers and logs see it (W29).
@@ -249,7 +247,7 @@ def check_root(root: Path, fence: Fence) -> None:
     raise Refused(wire.IO_ERROR, f"its snapshot folder {problem}")
 
 
-def read_part(
+def read_part[T](
     root: Path, stage: wire.Stage, kind: str, name: str, check: Callable[[Read], T]
 ) -> tuple[T, dict[str, SavedLines]]:
     """Read the snapshot records that the server `name` must restore, and pass them to `check`.

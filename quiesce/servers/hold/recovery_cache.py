@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Generic, TypeVar
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
@@ -16,11 +15,10 @@ from quiesce.servers.hold.part import read_part, run_disk_io
 from quiesce.servers.hold.routes import Route
 from quiesce.servers.http import limits
 
-T = TypeVar("T")
 KEEP_S = 3600.0  # entries expire, because most belong to rollouts that are never recovered
 
 
-class RecoveryCache(Generic[T]):
+class RecoveryCache[T]:
     """Caches rollouts' saved state from a snapshot, so they can continue after a server is lost.
 
     Args:

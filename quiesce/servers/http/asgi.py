@@ -16,7 +16,7 @@ import re
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import unquote
 
 import httpx
@@ -34,7 +34,6 @@ from quiesce.util.logs import logger
 from quiesce.util.reply import Reply, call_number, parse_unsigned
 
 log = logger("quiesce.gym")
-T = TypeVar("T")
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 LOOPBACK = "127.0.0.1"
@@ -110,7 +109,7 @@ async def read_body(request: Request, limit_bytes: int) -> bytes:
     raise Refused(wire.BAD_REQUEST, "the caller disconnected before it had sent the body")
 
 
-async def read_message(
+async def read_message[T](
     request: Request,
     kind: type[T],
     what: str,
@@ -145,7 +144,7 @@ async def _json_body(request: Request, limit_bytes: int) -> bytes:
     return await read_body(request, limit_bytes)
 
 
-def parse_message(kind: type[T], body: bytes, what: str) -> T:
+def parse_message[T](kind: type[T], body: bytes, what: str) -> T:
     """Parse a JSON body as a wire message. Raises Refused(bad_request), naming every bad key."""
     try:
         data = strict_loads(body)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Container, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from attrs import frozen
 
@@ -17,11 +17,10 @@ from quiesce.util.logs import logger
 
 log = logger("quiesce.gym.policy")
 
-T = TypeVar("T")
 _SPACED = re.compile(rb"[^:]*: ")
 
 
-def best_effort(work: Callable[[], T]) -> T | None:
+def best_effort[T](work: Callable[[], T]) -> T | None:
     """Run one step of token capture, and return None if it raises.
 
     An unexpected reply must still reach the agent loop. Its row then lists what is missing.

@@ -7,7 +7,7 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from attrs import evolve
@@ -26,7 +26,6 @@ from quiesce.util.logs import logger
 
 log = logger("quiesce.gym.policy")
 
-T = TypeVar("T")
 OpenRoute = Callable[[str, bytes | None], Awaitable[httpx.Response]]
 LIST_EVERY_S = 1.0  # until a call has succeeded
 _EXTENSIONS = ("top_k", "min_p", "repetition_penalty")  # OpenAI's APIs have none of these.
@@ -86,7 +85,7 @@ class SamplingNames:
         refused = _turned_off(wanted).intersection(self._refused.get((api.name, model), ()))
         return {**_RENAMED.get(self._kind or "", {}).get(api.name, {}), **dict.fromkeys(refused)}
 
-    async def generate(
+    async def generate[T](
         self,
         request: LoopRequest,
         wanted: Parameters,

@@ -13,7 +13,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, unquote
 
 import httpx
@@ -75,7 +75,6 @@ from quiesce.util.reply import UNCOMPRESSED, Reply, reply_headers
 from quiesce.util.secrets import redacted_url
 
 log = logger("quiesce.gym.policy")
-T = TypeVar("T")
 Probe = Callable[[bytes], Awaitable[int]]
 
 RECHECK_CALLS = 100  # every 100th call tries all fields again, since servers get replaced
@@ -408,7 +407,7 @@ class Upstream:
                         return False
         return True
 
-    async def _with_retries(
+    async def _with_retries[T](
         self, send: Callable[[bool], Awaitable[T]], may_repeat: Callable[[], bool]
     ) -> T:
         """Call `send`, and retry if the connection is lost. Raises the last httpx.RequestError.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Mapping, MutableMapping
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from anyio import CancelScope
@@ -17,8 +17,6 @@ from quiesce.replay.patches import thread_pools
 from quiesce.servers.http.asgi import number_in
 from quiesce.servers.resource.sessions import ResourceSession
 from quiesce.util.reply import Reply, body_digest
-
-T = TypeVar("T")
 
 # -- running calls one at a time, even across a restore --------------------------------------------
 
@@ -43,7 +41,7 @@ class CallTracker:
         """Return the rollout's lock, which the caller must hold during `run`."""
         return self._locks.setdefault(rollout_id, asyncio.Lock())
 
-    async def run(self, rollout_id: str, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, rollout_id: str, work: Coroutine[Any, Any, T]) -> T:
         """Await a call, so that `end_runs` or its scope in `in_flight` can cancel it.
 
         In that case it raises RunEnded, once all of the call's work in threads has ended too.

@@ -14,7 +14,7 @@ import os
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from attrs import evolve, frozen
@@ -109,7 +109,6 @@ from quiesce.util.shielding import shield
 
 log = logger("quiesce.gym.resource")
 
-T = TypeVar("T")
 
 LOOKUP_TIMEOUT_S = 5.0
 DEFER_TIMEOUT_S = 30.0
@@ -536,7 +535,7 @@ class ResourceServerCore(Part[ResourceSession]):
 
         self._rebuilds.start(rollout_id, partial(self._serve_when_free, caller, rebuild))
 
-    async def _serve_when_free(
+    async def _serve_when_free[T](
         self,
         caller: CallingRun,
         work: Callable[[], Coroutine[Any, Any, T]],
@@ -554,7 +553,7 @@ class ResourceServerCore(Part[ResourceSession]):
                 if may_pass():  # the server may have frozen while this call waited for the lock
                     return await self._serve_exclusively(caller, work)
 
-    async def _serve_exclusively(
+    async def _serve_exclusively[T](
         self, caller: CallingRun, work: Callable[[], Coroutine[Any, Any, T]]
     ) -> T:
         """Serve a tool call while the caller holds the rollout's lock.

@@ -7,7 +7,7 @@ import json
 from abc import abstractmethod
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 import httpx
@@ -58,7 +58,6 @@ from quiesce.util.logs import logger
 from quiesce.util.shielding import shield
 
 log = logger("quiesce.gym.agent")
-R = TypeVar("R", bound=ServerRun)
 NO_RUN_TOKEN = (
     "Only this host may start rollouts, because POST /run has no token. Give the agent server "
     "and the coordinator a run_token."
@@ -128,7 +127,7 @@ def _router_for(settings: RunSettings, own_app: App | None) -> ServiceRouter:
     )
 
 
-class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
+class RunServer[R: ServerRun](Part[SavedRun | RetainedResult]):
     """Serves POST /run and the control routes, as the ASGI app `app`.
 
     A subclass defines what a run does, and which calls a hold waits for.

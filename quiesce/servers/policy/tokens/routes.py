@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -11,7 +11,6 @@ from quiesce.models.apis.sse import event_of
 from quiesce.servers.policy.tokens.interface import RouteFailed, Send, Unsupported
 from quiesce.util.reply import Reply
 
-T = TypeVar("T")
 JsonObject = dict[str, Any]
 CHAT = "/v1/chat/completions"
 MESSAGES = "/v1/messages"
@@ -25,7 +24,7 @@ def encode(value: Any) -> bytes:
         raise Unsupported("it has text that is not valid Unicode") from None
 
 
-async def post(send: Send, path: str, body: bytes | Mapping[str, Any], kind: type[T]) -> T:
+async def post[T](send: Send, path: str, body: bytes | Mapping[str, Any], kind: type[T]) -> T:
     """Return the route's response as this type. Raises Unsupported for any other response."""
     response = await send(path, body if isinstance(body, bytes) else encode(body))
     if not response.is_success:
