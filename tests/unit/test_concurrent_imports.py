@@ -15,7 +15,7 @@ from quiesce.replay.patches.replacing import replace
 def busy_module():
     """Yield a module that gains a name, as `sys.modules` does, whenever the collector runs.
 
-    A collection is where Python 3.11 can switch threads in the middle of `list(d.items())`.
+    A collection stands in for another thread, which can run wherever the collector can.
     """
     module = types.ModuleType("busy")
     # More items than Python has spare tuples for, so that listing them allocates.
