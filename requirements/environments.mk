@@ -64,13 +64,12 @@ $(FULL)/demo: requirements/full.txt .venv/test $(FULL)/bin/uv
 
 # Environments with torch. pip is slow to install it, so they begin as hard links to one base.
 
-WITH_TORCH := bench skyrl trl vllm
-$(WITH_TORCH:%=.venv-%/ready) .venv-trainers/ready: CREATE = \
-	rm -rf $(@D) && cp -al $(dir $(filter %/torch.txt,$^)) $(@D)
-$(WITH_TORCH:%=.venv-%/ready): .venv-torch/torch.txt
-
-# verl needs Python 3.12.
-.venv-trainers/ready: .venv-torch-oldest/torch.txt
+# verl needs Python 3.12, and SGLang, which joins vLLM, has no build for 3.14.
+WITH_TORCH := bench skyrl trainers trl vllm
+ON_OLDEST_PYTHON := .venv-trainers/ready .venv-vllm/ready
+$(WITH_TORCH:%=.venv-%/ready): CREATE = rm -rf $(@D) && cp -al $(dir $(filter %/torch.txt,$^)) $(@D)
+$(filter-out $(ON_OLDEST_PYTHON),$(WITH_TORCH:%=.venv-%/ready)): .venv-torch/torch.txt
+$(ON_OLDEST_PYTHON): .venv-torch-oldest/torch.txt
 .venv-torch-oldest/torch.txt: VENV_PYTHON = $(OLDEST_PYTHON)
 
 .venv-torch/torch.txt .venv-torch-oldest/torch.txt:
