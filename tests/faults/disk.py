@@ -7,6 +7,7 @@ import os
 import shutil
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -142,7 +143,8 @@ class _Os:
         real = getattr(os, name)
         if name not in COUNTED:
             return real
-        return lambda *arguments, **options: self._disk.call(name, real, *arguments, **options)
+        # It is kept, because shutil.rmtree compares these functions by identity.
+        return vars(self).setdefault(name, partial(self._disk.call, name, real))
 
 
 class _Fcntl:

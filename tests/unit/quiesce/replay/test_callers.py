@@ -344,7 +344,6 @@ def without_blocking(url):
         link.recv(1000)
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("call", [in_forked_child, in_command, in_pieces, without_blocking])
 async def test_an_uncaptured_call_fails_its_rollout_unless_it_is_in_a_step(tmp_path, server, call):
     def agent(task):

@@ -210,7 +210,6 @@ async def test_entropy_differs_between_runs_with_one_seed_and_is_replayed(tmp_pa
     assert len(names) == 2
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 async def test_forked_processes_draw_their_own_entropy(tmp_path):
     async def loop(task, http):
         context = multiprocessing.get_context("fork")

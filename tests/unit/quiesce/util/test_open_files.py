@@ -5,7 +5,9 @@ import contextlib
 import os
 import resource
 import socket
+import traceback
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from pathlib import Path
 
 import pytest
@@ -75,12 +77,14 @@ async def test_an_agent_gets_its_plain_reward_or_an_outage(tmp_path, agent):
     assert (await GymHarness(tmp_path, lambda *_: agent(no_descriptors)).run()).is_outage
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 async def test_code_that_exceeds_the_limit_of_its_own_sandbox_keeps_its_reward(tmp_path):
+    def forbid_files():
+        traceback.format_stack()  # The pool formats errors, which imports a module the first time.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+
     @step
     def execute():
-        limit = resource.RLIMIT_NOFILE, (3, 3)
-        with ProcessPoolExecutor(1, initializer=resource.setrlimit, initargs=limit) as sandbox:
+        with ProcessPoolExecutor(1, get_context("fork"), forbid_files) as sandbox:
             return sandbox.submit(os.pipe).result()
 
     async def agent(task, http):
