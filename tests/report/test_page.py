@@ -130,8 +130,9 @@ def test_a_run_shows_the_figures_of_its_summary(browser, run):
 
 def test_a_job_shows_each_step_as_its_trainer_saw_it(browser, job):
     browser.open(job.ended.page)
-    means = [text.split()[0] for text in browser.texts(".scores .mean")]
-    assert means[:3] == [*(f"{float(line):.3f}" for line in job.printed.split()), "1.000"]
+    means = [float(text.split()[0]) for text in browser.texts(".scores .mean")]
+    # The page shows three decimals, and 0.4875 may round either way.
+    assert means[:3] == pytest.approx([*map(float, job.printed.split()), 1], abs=0.00051)
     assert browser.texts(".curves circle") == ["Step 1: 0.275", "Step 2: 0.4875"]
     assert browser.texts(".facts td")[:2] == [HOSTILE, "temperature 0.5"]
 
