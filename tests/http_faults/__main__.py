@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 
 from attrs import field, frozen
 
@@ -89,7 +90,7 @@ def phases(hits: Iterable[Hit]) -> frozenset[str]:
 def main(words: Sequence[str] = ()) -> int:
     kinds = [kind for kind in FAULTS if not words or any(word in kind for word in words)]
     begun = time.monotonic()
-    with ProcessPoolExecutor(AT_A_TIME) as pool:
+    with ProcessPoolExecutor(AT_A_TIME, mp_context=get_context("fork")) as pool:
         tried = list(pool.map(try_all, itertools.product(SCENARIOS, kinds)))
     return report(kinds, tried, time.monotonic() - begun)
 

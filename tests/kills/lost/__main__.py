@@ -17,6 +17,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import groupby
+from multiprocessing import get_context
 from pathlib import Path
 
 from tests.kills.lost.drill import LOSSES, Cost, Drill, Loss, forkserver
@@ -57,7 +58,7 @@ def main(words: Sequence[str]) -> int:
         sys.exit(f"no drill has all of these words; their names are like {LOSSES[2]}")
     folder, begun_s = Path(tempfile.mkdtemp(prefix="quiesce-lost-")), time.monotonic()
     shares = [losses[first::AT_A_TIME] for first in range(AT_A_TIME)]
-    with ProcessPoolExecutor(AT_A_TIME) as pool:
+    with ProcessPoolExecutor(AT_A_TIME, mp_context=get_context("fork")) as pool:
         found = ChainMap(*pool.map(partial(try_all, folder), shares))
     costs = {loss: found[loss] for loss in losses}
     head, *rows = table(costs)
