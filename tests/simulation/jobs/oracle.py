@@ -237,6 +237,9 @@ def _speed(job: Execution, plain: Execution, lost: list[Completion]) -> Failures
         allowed_s += len(job.record.updates_s) * (MODEL_S + PUSH_S)
     command_s = setup.flaw_s + OVERRUN_S if setup.flaw == "tool_timeout" else setup.longest_tool_s
     allowed_s += job.record.outdated_extras * plain.took_s
+    # These jobs have `parallel_calls=False`, while the plain loop runs a turn's commands at once.
+    takes_turns = not setup.parallel_calls if setup.tool == "attached" else setup.forks
+    allowed_s += plain.took_s if takes_turns and "parallel_tools" in setup.habits else 0
     for reply in job.machine.provider.samples():
         if reply.flaw == "tool_timeout":  # The session's next call waits for the command to end.
             allowed_s += OVERRUN_S
