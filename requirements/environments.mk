@@ -50,8 +50,14 @@ $(FULL)/demo: requirements/full.txt .venv/test $(FULL)/bin/uv
 	$(BIN)/uv venv --quiet --clear --python $(OLDEST_PYTHON) $(@D)
 	$(BIN)/uv pip install --quiet --python $(@D) --resolution lowest-direct -e '.[dev,excel]'
 
+# The lowest versions need wheels for Python 3.13 too. They are pinned first: a resolver that is
+# asked for wheels would pass over those without one.
 .venv-newest/test: .venv/bin/uv
 	$(CREATE)
+	$(BIN)/uv pip compile --quiet --python-version 3.13 --resolution lowest-direct pyproject.toml \
+		--extra dev --extra ray --extra otel -o $(@D)/lowest.txt
+	$(BIN)/uv pip install --quiet --python $(@D) --python-version 3.13 --dry-run --only-binary :all: \
+		-r $(@D)/lowest.txt
 	$(BIN)/uv pip install --quiet --python $(@D) -e '.[dev,excel]'
 
 # Ray has no build for Python 3.15, which is why .python-version says 3.14.
