@@ -101,7 +101,8 @@ class LoggedJournals:
         def is_unsaved(entry: LedgerEntry) -> bool:
             if entry.expect == "recovery":  # No server may have received its journal yet.
                 return entry.rollout_id not in gym.finished
-            return entry.rollout_id not in known  # Its worker was lost just before the snapshot.
+            # Its worker was blocked during the snapshot, or lost just before it.
+            return entry.server in gym.carried or entry.rollout_id not in known
 
         return [
             entry
