@@ -26,7 +26,7 @@ from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.records import SavedRows
 from quiesce.participants.gym.protocol.log_keys import journal_keys, session_key
-from quiesce.participants.gym.saved.agents import SavedRun, read_runs
+from quiesce.participants.gym.saved.agents import SavedRun, read_logged_run
 from quiesce.storage.format.manifest import Manifest
 
 
@@ -57,7 +57,8 @@ class LoggedWork:
         if entry.expect == "recovery":
             ids = {line.summary.key: line.id for line in self._saved.log.journals} | ids
         line_id = next(filter(None, map(ids.get, keys)), "")
-        return read_runs(lambda _: self._records(line_id)).get(entry.rollout_id)
+        records = list(self._records(line_id))
+        return read_logged_run(records, entry.rollout_id) if records else None
 
     def session_of(self, entry: LedgerEntry, service: str) -> Iterator[Any]:
         """Yield the records of a rollout's session, as sessions.jsonl has them."""

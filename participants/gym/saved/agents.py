@@ -165,6 +165,14 @@ def read_runs(read: Read) -> dict[str, SavedRun]:
     }
 
 
+def read_logged_run(records: Iterable[Any], rollout_id: str) -> SavedRun:
+    """Read a run from the log's lines, among which a program's has others. Raises ValueError."""
+    runs = read_runs(lambda _: (record for record in records if "journal" in record))
+    if rollout_id not in runs:
+        raise ValueError("the lines have no journal of this rollout")
+    return runs[rollout_id]
+
+
 def _read_continuations(read: Read) -> Iterator[tuple[wire.Continuation, SavedRun]]:
     """Yield each unfinished rollout in a snapshot, as a summary of where it stopped and its run.
 

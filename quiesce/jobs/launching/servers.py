@@ -274,7 +274,7 @@ def server_specs(
         if tool.mode in ("restart_only", "attach") and tool.isolation == "per_session"
     )
     attached = {name: tool.attach for name, tool in named.items() if tool.mode == "attach"}
-    logs_journals = may_use_log and _can_follow_log(agent, named.values(), agent_options)
+    logs_journals = may_use_log and _can_follow_log(named.values(), agent_options)
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
         logs_sessions = logs_journals and (name not in unsaved or name in attached)
@@ -293,7 +293,7 @@ def server_specs(
     }
     if isinstance(agent, TerminalAgent):
         irreversible.add(TERMINAL)
-        builder = dumps(_Terminals(evolve(agent, function="")), "the sandbox")
+        builder = dumps(_Terminals(evolve(agent, function=""), logs_journals), "the sandbox")
         for number in range(workers):
             specs.append(
                 ServerSpec("resource", f"{TERMINAL}/{number}", builder, uses_sandboxes=True)
@@ -343,13 +343,10 @@ def server_specs(
     ]
 
 
-def _can_follow_log(
-    agent: Agent, tools: Collection[Tool], agent_options: Mapping[str, Any]
-) -> bool:
+def _can_follow_log(tools: Collection[Tool], agent_options: Mapping[str, Any]) -> bool:
     """Return whether each rollout can be logged at its own pace, apart from all others."""
     return not (
-        isinstance(agent, CommandAgent | TerminalAgent)
-        or any(tool.isolation == "shared" for tool in tools)
+        any(tool.isolation == "shared" for tool in tools)
         # A judge may answer a group at once, and two replicas cannot log that in one write.
         or any(tool.mode == "stateless" and tool.replicas > 1 for tool in tools)
         or agent_options.get("mode", "export") != "export"
@@ -481,6 +478,7 @@ class _Terminals:
     """Builds the app of the server that runs a terminal agent's sandboxes."""
 
     agent: TerminalAgent
+    logs_sessions: bool
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
@@ -495,6 +493,7 @@ class _Terminals:
             sandbox=sandbox,
             reexecute=agent.reexecute,
             archive=archive,
+            log=context.open_log(name) if self.logs_sessions else None,
             **context.common_settings(),
         )
         return TerminalServer(settings).app
@@ -550,6 +549,7 @@ class _Agent:
             "attached_tools": self.attached_tools,
             "parallel_tools": self.parallel_tools,
             "locate": context.locate,
+            "log": context.open_log(name) if self.logs_journals else None,
             **self.options,
         }
         if isinstance(self.agent, CommandAgent):
@@ -578,7 +578,6 @@ class _Agent:
                 supervision=context.supervision,
                 max_blocked_s=max_blocked_s,
                 repeated_tools=self.repeated_tools,
-                log=context.open_log(name) if self.logs_journals else None,
                 **common,
             )
             app = context.create(AgentServerCore, settings).app

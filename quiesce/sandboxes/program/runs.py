@@ -11,6 +11,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.replay.work_time import HoldTimes, WorkClock
 from quiesce.sandboxes.backends.port import Exit, State
+from quiesce.sandboxes.program.run_log import RunLog
 from quiesce.sandboxes.program.saved import SavedProgram, SavePoint
 from quiesce.servers.runs.rollout_states import ServerRun
 from quiesce.storage.journal.journal import Journal, Record, new_record
@@ -43,6 +44,8 @@ class ProgramRun(ServerRun):
         saved: SavedRun | None,
         mark_dirty: Callable[[str], None],
         holds: HoldTimes,
+        *,
+        run_log: RunLog | None = None,
     ) -> None:
         record = plan.journal or new_record("program")
         self.clock = WorkClock(holds, 0.0)
@@ -54,7 +57,9 @@ class ProgramRun(ServerRun):
         self.sandbox_deaths = saved.sandbox_deaths if isinstance(saved, SavedProgram) else 0
         self.died_at_turn = saved.died_at_turn if isinstance(saved, SavedProgram) else 0
         self.exit: Exit | None = None
+        self._log: RunLog | None = None  # Whatever the run begins with is already stored.
         self._set_saved(record, saved.point if isinstance(saved, SavedProgram) else None)
+        self._log = run_log
 
     def _timed_journal(self, record: Record) -> ProgramJournal:
         """Return a journal that dates its calls by the program's active time."""
@@ -123,12 +128,14 @@ class ProgramRun(ServerRun):
         await self.suspend(wire.SERVER_LOST, f"Its sandbox died: {why}")
 
     def _set_saved(self, record: Record, point: SavePoint | None) -> None:
-        """Replace what snapshots contain of this run."""
+        """Replace what snapshots and the log contain of this run."""
         self.saved = SavedProgram(
             self.rollout_id, self.run, self.lineage, self.task_digest, Journal(record), point,
             self.sandbox_deaths, self.died_at_turn,
         )  # fmt: skip
         self._mark_dirty()
+        if self._log is not None:
+            self._log.write_soon(self.saved)
 
     @property
     def unsaved_turns(self) -> int:

@@ -189,17 +189,7 @@ class ProgramPart(of_runs.AgentPart):
     def _point_line(self, name: str) -> tuple[SavePoint, bytes]:
         """Return a rollout's save point, and its line for save_points.jsonl."""
         point = self.points.entries[name]
-        newest, fallbacks = point.state.contents, []
-        for earlier in point.with_fallbacks()[1:]:
-            more, fewer = earlier.state.contents - newest, newest - earlier.state.contents
-            fallbacks.append(
-                Fallback(_to_stored(earlier), tuple(sorted(more)), tuple(sorted(fewer)))
-            )
-        line = SavePointLine(
-            rollout_id=name, contents=len(point.needed()), fallbacks=tuple(fallbacks),
-            **asdict(_to_stored(point), recurse=False),
-        )  # fmt: skip
-        return point, trusted_json_line(asdict(line))
+        return point, point_line(name, point)
 
     def _content_line(self, key: str) -> tuple[None, bytes]:
         """Encode the sandbox file with the key `<rollout>/<digest>` as a line of contents.jsonl.
@@ -224,6 +214,21 @@ class ProgramPart(of_runs.AgentPart):
             ],
         }
         return evolve(export, records={**export.records, **records})
+
+
+def point_line(rollout_id: str, point: SavePoint) -> bytes:
+    """Encode a save point and its fallbacks as a line of save_points.jsonl."""
+    newest = point.state.contents
+    fallbacks = []
+    for earlier in point.with_fallbacks()[1:]:
+        more = tuple(sorted(earlier.state.contents - newest))
+        fewer = tuple(sorted(newest - earlier.state.contents))
+        fallbacks.append(Fallback(_to_stored(earlier), more, fewer))
+    line = SavePointLine(
+        rollout_id=rollout_id, contents=len(point.needed()), fallbacks=tuple(fallbacks),
+        **asdict(_to_stored(point), recurse=False),
+    )  # fmt: skip
+    return trusted_json_line(asdict(line))
 
 
 def _to_stored(point: SavePoint) -> StoredSavePoint:
@@ -265,12 +270,12 @@ def read_and_check(
         if isinstance(saved, SavedRun):
             point = None
             if name in part.points:
-                point = _with_fallbacks(part.points[name], part.digests[name], contents[name])
+                point = with_fallbacks(part.points[name], part.digests[name], contents[name])
             rollouts[name] = SavedProgram(**asdict(saved, recurse=False), point=point)
     return rollouts, report
 
 
-def _with_fallbacks(line: SavePointLine, digests: frozenset[str], contents: Contents) -> SavePoint:
+def with_fallbacks(line: SavePointLine, digests: frozenset[str], contents: Contents) -> SavePoint:
     """Build a save point and its fallbacks, which together need the files `digests`."""
     newest = digests.difference(*(earlier.more for earlier in line.fallbacks))
     fallback = None

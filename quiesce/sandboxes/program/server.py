@@ -72,6 +72,7 @@ from quiesce.sandboxes.program.command_line import (
 from quiesce.sandboxes.program.forks import SavePointArchive
 from quiesce.sandboxes.program.gateway import SandboxGateway
 from quiesce.sandboxes.program.probe import CrashProbe
+from quiesce.sandboxes.program.run_log import RunLog, read_logged_program
 from quiesce.sandboxes.program.runs import ProgramRun, log
 from quiesce.sandboxes.program.saver import ProgramContext
 from quiesce.sandboxes.program.state_gc import StateCollector
@@ -201,6 +202,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
         add_known_keys({name: str(value) for name, value in (settings.env or {}).items()}, ())
         self._sandbox = settings.sandbox
         self._reward = settings.reward
+        self._log = settings.log
         self.counts = Counter[str]()
         folder = (
             None if settings.scratch is None else Path(settings.scratch).expanduser().absolute()
@@ -323,7 +325,12 @@ class ProgramServerCore(RunServer[ProgramRun]):
         if request.go_back:
             instead = "One that diverges tries the next method in resume, and then starts over."
             self._warn(f"{recorder.explain('go_back')} {instead}")
-        return ProgramRun(request, plan, saved, self._rollouts.mark_dirty, self._holds_of(request))
+        run_log = None if self._log is None else RunLog(self._log, request)
+        holds = self._holds_of(request)
+        return ProgramRun(request, plan, saved, self._rollouts.mark_dirty, holds, run_log=run_log)
+
+    async def _read_logged(self, request: wire.RunRequest) -> SavedRun:
+        return await to_daemon(read_logged_program, request, self._new_contents())
 
     async def _play(self, run: ProgramRun) -> tuple[Any, RunError | None]:
         """Start or resume the program, and return its result and its error message."""

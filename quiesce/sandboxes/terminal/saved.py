@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from quiesce.sandboxes.backends.archive import StateArchive
 from quiesce.sandboxes.backends.contents import Contents
@@ -95,6 +95,18 @@ class CommandLog:
         point = self.point if self.saved_commands <= count else None
         processes = self.processes if self.processes and self.processes[0] <= count else None
         return CommandLog(self.task, self.commands[:count], point, processes)
+
+    def extends(self, other: CommandLog) -> bool:
+        """Return whether it has all commands of `other`, and no older save point."""
+        has_all = self.commands[: len(other.commands)] == other.commands
+        return has_all and self.saved_commands >= other.saved_commands
+
+    def with_files(self, digests: frozenset[str]) -> CommandLog:
+        """Return a copy whose save point names these contents."""
+        if self.point is None:
+            return self
+        state = evolve(self.point.state, contents=digests)
+        return evolve(self, point=evolve(self.point, state=state))
 
     def needed(self) -> frozenset[str]:
         """Return the digests of all contents that the log refers to."""

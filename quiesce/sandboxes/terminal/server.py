@@ -5,6 +5,8 @@ Its part of a snapshot has three files:
     terminals.jsonl   each rollout's `CommandLog`
     contents.jsonl    the bytes that those logs refer to, by rollout and digest
     external.jsonl    the states that are stored outside the snapshot, for garbage collection
+
+In a job with a row log, it also appends a save point after each command (F14.11).
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import json
 import os
 from collections import defaultdict
 from collections.abc import Coroutine, Iterable, Iterator, Mapping
@@ -25,8 +28,11 @@ from starlette.responses import Response
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
+from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
+from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import branching, ends, forecast, recovery, wire, work
 from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.protocol.log_keys import session_key
 from quiesce.participants.gym.protocol.wire import TERMINAL
 from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.participants.gym.saved.programs import CONTENTS, EXTERNAL
@@ -39,6 +45,7 @@ from quiesce.sandboxes.backends.port import (
     ExecResult,
     State,
 )
+from quiesce.sandboxes.backends.save_point_log import SavePointLog, read_packs
 from quiesce.sandboxes.program.state_gc import StateCollector
 from quiesce.sandboxes.terminal.client import (
     ERROR_KIND,
@@ -68,6 +75,7 @@ from quiesce.util.shielding import shield
 TERMINALS = "terminals"
 FORK_ADVICE = "Forks need forkable=True, and with live processes also gVisor or reexecute=True"
 TEXT_BYTES = 1 << 20
+SAVE_DELAY_S = 0.02  # A command that follows within this time does not wait for a save point.
 
 
 @frozen
@@ -92,6 +100,7 @@ class _OpenTerminal:
         calls: The tasks of the calls in flight.
         is_due: A snapshot found it busy, so it is saved as soon as its command ends.
         is_verified: Its last call was the verifier's, after which the rollout needs no sandbox.
+        points: Writes its save points to the job's row log.
     """
 
     session: TerminalSession
@@ -102,6 +111,7 @@ class _OpenTerminal:
     is_due: bool = False
     is_verified: bool = False
     was_recovered: bool = False
+    points: SavePointLog | None = None
 
 
 @frozen(kw_only=True, repr=False)
@@ -111,11 +121,13 @@ class TerminalSettings(ServerSettings):
     Attributes:
         reexecute: As for `TerminalAgent`.
         archive: A folder in which to retain the state after every command, for forks.
+        log: The job's row log.
     """
 
     sandbox: CommandSandbox
     reexecute: bool = False
     archive: Path | None = None
+    log: LogSink | None = None
 
 
 class TerminalServer(Part[SavedTerminal]):
@@ -132,6 +144,7 @@ class TerminalServer(Part[SavedTerminal]):
         self._sandbox = settings.sandbox
         self._reexecute = settings.reexecute
         self._archive = None if settings.archive is None else StateArchive(settings.archive)
+        self._log = settings.log
         self._open: dict[str, _OpenTerminal] = {}
         self._staged, self._incarnation = {}, 0
         self._exported, self._chunks = TrackedDict[SavedTerminal](), TrackedDict[None]()
@@ -139,7 +152,7 @@ class TerminalServer(Part[SavedTerminal]):
         self._save_slots = asyncio.Semaphore(os.cpu_count() or 1)
         self._saved_for: Fence | None = None  # the last snapshot that got new save points
         self.gate = ServerGate(self, settings)
-        self._recalled = RecoveryCache[SavedTerminal](self.gate, self._on_recall)
+        self._recalled = RecoveryCache[SavedTerminal](self.gate, self._on_recall, self._is_newest)
         self._collector = StateCollector(
             self._sandbox, Path(settings.root), TERMINAL, None, self._states
         )
@@ -148,6 +161,7 @@ class TerminalServer(Part[SavedTerminal]):
             f"{wire.CHECKPOINT}/commit": Route(wire.Commit, self._commit, limits.LISTS_BYTES),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
             recovery.RECALL: self._recalled.route,
+            recovery.LOGGED: Route(recovery.Logged, self._load_logged, limits.STATE_BYTES),
             recovery.INVENTORY: inventory_route(self._inventory),
         }
         self.app = ControlPlane(self._serve, self.gate, self._capabilities, settings.token, routes)
@@ -252,6 +266,8 @@ class TerminalServer(Part[SavedTerminal]):
             terminal.is_verified = request.call.request is None
             if request.call.request and (terminal.is_due or self._archive):
                 terminal.saving = self._spawn(self._save(terminal))
+            elif request.call.request and self._log and terminal.session.is_loggable:
+                self._spawn(self._save_unless_followed(terminal))
         return _response(command, result, binary=request.binary)
 
     def _may_be_recalled(self, terminal: _OpenTerminal) -> bool:
@@ -267,8 +283,10 @@ class TerminalServer(Part[SavedTerminal]):
     ) -> None:
         """Give the session a log that has the request's previous command, or raise CommandsLost."""
         session = terminal.session
+        # An unused copy is dropped too, or it would bring back commands that are lost later.
+        recalled = self._recalled.by_rollout.pop(terminal.caller.rollout_id, session.saved)
         if not session.log.commands:
-            session.saved = self._recalled.by_rollout.pop(terminal.caller.rollout_id, session.saved)
+            session.saved = recalled
         if request.task is not None:
             session.log = evolve(session.log, task=request.task)
         is_known = request.after in (done.id for done in session.log.commands)
@@ -325,6 +343,12 @@ class TerminalServer(Part[SavedTerminal]):
             else:
                 await self._save(terminal)
 
+    async def _save_unless_followed(self, terminal: _OpenTerminal) -> None:
+        await asyncio.sleep(SAVE_DELAY_S)
+        async with self._save_slots:
+            if not terminal.calls:
+                await self._save(terminal)
+
     async def _save(self, terminal: _OpenTerminal) -> None:
         session = terminal.session
         async with terminal.lock:
@@ -332,6 +356,7 @@ class TerminalServer(Part[SavedTerminal]):
             if not session.has_changed:
                 return
             await session.save()
+            self._write_to_log(terminal)
             try:
                 if self._archive:
                     await to_daemon(session.saved.write, self._archive, _last_id(session.log))
@@ -343,6 +368,21 @@ class TerminalServer(Part[SavedTerminal]):
                     terminal.caller.rollout_id,
                     error,
                 )
+
+    def _write_to_log(self, terminal: _OpenTerminal) -> None:
+        saved = terminal.session.saved
+        if self._log is None or not terminal.session.is_loggable:
+            return
+        name = terminal.caller.rollout_id
+        key = session_key(name, terminal.caller.lineage, TERMINAL)
+
+        def encode(packs: list[str]) -> list[bytes]:
+            # The packs say which files it needs, so that a line does not grow with their number.
+            line = _TerminalLine(name, saved.log.with_files(frozenset()))
+            return [json_line(JOURNAL, key, msgspec.json.encode(line), packs)]
+
+        terminal.points = terminal.points or SavePointLog(self._log, name, f"{key}/contents")
+        terminal.points.write_soon(saved.contents, saved.log.needed(), encode)
 
     def _states(self) -> Iterator[State]:
         """Yield the sandbox states that may still go into a snapshot."""
@@ -443,12 +483,35 @@ class TerminalServer(Part[SavedTerminal]):
     def activate(self, incarnation: int) -> None:
         for name in list(self._open):
             self._close(name)
-        for name, saved in self._staged.items():
-            lineage = _last_request_id(saved.log)[0]
-            self._add(CallingRun(name, wire.RunId(incarnation, 0), lineage), saved)
-        self._staged = {}
         self._incarnation = incarnation
+        for name, saved in self._staged.items():
+            self._add_restored(name, saved)
+        self._staged = {}
         self._recalled.clear()
+
+    def _add_restored(self, name: str, saved: SavedTerminal) -> None:
+        lineage = _last_request_id(saved.log)[0]
+        self._add(CallingRun(name, wire.RunId(self._incarnation, 0), lineage), saved)
+
+    async def _load_logged(self, message: recovery.Logged) -> wire.Report:
+        """Use the terminals from a job's log now, or cache them for the recall that follows."""
+        try:
+            logged = await to_daemon(_read_logged, message.lines)
+        except (KeyError, TypeError, ValueError) as problem:
+            raise Refused(wire.BAD_REQUEST, f"A logged terminal is invalid: {problem}") from None
+        if not message.ends_restore:
+            self._recalled.add(logged)
+            return self.gate.status()
+        for name, saved in logged.items():
+            if name not in self._open or not self._open[name].session.log.extends(saved.log):
+                self._add_restored(name, saved)  # No sandbox has started yet.
+        self.gate.touch()
+        return self.gate.status()
+
+    def _is_newest(self, name: str, in_snapshot: SavedTerminal) -> bool:
+        """Return whether a snapshot's terminal replaces the one that the log may have supplied."""
+        cached = self._recalled.by_rollout.get(name)
+        return self._log is None or cached is None or in_snapshot.log.extends(cached.log)
 
     def _on_recall(self, message: recovery.Recall) -> None:
         for name in list(self._open) if message.forget else ():
@@ -489,6 +552,21 @@ async def _run(
         timeout_s = min(limit_ms / 1000, call.request.timeout_s or float("inf"))
         call = evolve(call, request=evolve(call.request, timeout_s=timeout_s))
     return await terminal.session.run_or_restore(request.position, key, call, idle_s)
+
+
+def _read_logged(lines: str) -> dict[str, SavedTerminal]:
+    """Return the terminals in these lines of the row log, by rollout. This blocks."""
+    by_rollout = defaultdict[str, list[Any]](list)
+    for record in map(json.loads, lines.split("\n")):
+        by_rollout[record["rollout_id"]].append(record)
+    terminals = {}
+    for name, records in by_rollout.items():
+        [line] = (msgspec.convert(record, _TerminalLine) for record in records if "log" in record)
+        contents = Contents()
+        terminals[name] = SavedTerminal(
+            line.log.with_files(read_packs(records, contents)), contents
+        )
+    return terminals
 
 
 def _last_id(commands: CommandLog) -> str:

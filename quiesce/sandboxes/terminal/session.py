@@ -120,6 +120,12 @@ class TerminalSession:
         return self._lifecycle.state == table.CHANGED
 
     @property
+    def is_loggable(self) -> bool:
+        """Whether its save points are only files, which the job's row log can hold."""
+        point = self.log.point
+        return not (saves_processes(self._sandbox) or (point and point.state.external))
+
+    @property
     def log(self) -> CommandLog:
         return self.saved.log
 

@@ -19,7 +19,6 @@ from starlette.requests import Request
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.models.trained_models import TrainedModels
 from quiesce.participants import environment_host
-from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import blame, branching, weights, wire
 from quiesce.participants.gym.protocol.ends import (
     AGENT_ERROR,
@@ -116,7 +115,6 @@ class AgentSettings(RunSettings):
         holds_images: Whether rows leave their images to the journal. Only a job's readers are sure
             to fill them in.
         supervision: Where to publish whose code executes, and what has ended earlier processes.
-        log: The job's row log, which takes the place of the files of `write_ahead` (F14).
         repeated_tools: The tools whose calls a restore makes again, for the forecast (W80).
         max_turns: The most turns of a rollout, which are its calls to `trained_models`.
     """
@@ -135,7 +133,6 @@ class AgentSettings(RunSettings):
 
     holds_images: bool = False
     supervision: tuple[ActivityRecord, Findings] | None = None
-    log: LogSink | None = None
     repeated_tools: frozenset[str] = frozenset()
     max_turns: int | None = None
     trained_models: Sequence[str] = ()

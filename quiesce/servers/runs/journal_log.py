@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import Sequence
 from contextvars import Context
 from weakref import WeakKeyDictionary, WeakSet
 
-from attrs import frozen
-
 from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol.log_keys import journal_key
+from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.replay.context import LIFETIMES
 from quiesce.servers.runs.rollout_states import ServerRun
 from quiesce.servers.runs.saved import journal_line
@@ -22,14 +22,33 @@ from quiesce.storage.parts.shared_log import id_of
 EVENT_DELAY_S = 1.0  # A call usually follows sooner than this, and then one line has both.
 
 
-@frozen
-class _Logged:
-    """What the log has of a run: this journal, in so many lines, the last of which has this id."""
+class JournalChain:
+    """Encodes one run's journal as lines under one key, each with what is new since the last.
 
-    record: Record
-    version: int
-    lines: int
-    line_id: str
+    Attributes:
+        record: The journal as of the last line, which has the id `last_id`.
+        version: That journal's version.
+    """
+
+    def __init__(self, key: str) -> None:
+        self._key = key
+        self._line_count = 0
+        self.record: Record | None = None
+        self.version = -1
+        self.last_id = ""
+
+    def next_line(self, state: ServerRun | SavedRun) -> bytes:
+        """Return the next line, which the caller must append."""
+        record = state.record()
+        part = record.since(self.record) if self.record else None
+        number, bases = (self._line_count, [self.last_id]) if part else (0, [])
+        piece = journal_line(state, part or record, number).rstrip(b"\n")
+        line = json_line(JOURNAL, self._key, piece, bases)
+        self._line_count = number + 1
+        self.record = record
+        self.version = state.journal.version
+        self.last_id = id_of(line)
+        return line
 
 
 def adds_only_model_call(before: Record, now: Record) -> bool:
@@ -58,7 +77,7 @@ class JournalLog:
     def __init__(self, sink: LogSink) -> None:
         self._sink = sink
         self._commit = GroupCommit(self._write)
-        self._logged = WeakKeyDictionary[ServerRun, _Logged]()
+        self._logged = WeakKeyDictionary[ServerRun, JournalChain]()  # as far as they are durable
         self._lifetime: asyncio.Task[object] | None = None
         self._due = WeakSet[ServerRun]()
         self._writing_due: asyncio.Task[None] | None = None
@@ -76,15 +95,19 @@ class JournalLog:
         return logged is None or logged.version != run.state_to_save().journal.version
 
     def lacks_only_model_call(self, run: ServerRun) -> bool:
-        logged = self._logged.get(run)
-        return logged is not None and adds_only_model_call(logged.record, run.record())
+        logged = self._record_of(run)
+        return logged is not None and adds_only_model_call(logged, run.record())
 
     def lacks_own_work(self, run: ServerRun) -> bool:
         """Return whether the log lacks a step's outcome, or an event such as a limit's expiry."""
-        logged, record = self._logged.get(run), run.record()
-        events = record.events[len(logged.record.events) if logged else 0 :]
-        has_new_step = _ended_steps(record) > (_ended_steps(logged.record) if logged else 0)
+        logged = self._record_of(run)
+        record = run.record()
+        events = record.events[len(logged.events) if logged else 0 :]
+        has_new_step = _ended_steps(record) > (_ended_steps(logged) if logged else 0)
         return has_new_step or any(event.kind != REPLY for event in events)
+
+    def _record_of(self, run: ServerRun) -> Record | None:
+        return self._logged[run].record if run in self._logged else None
 
     def write_soon(self, run: ServerRun) -> None:
         """Log a run's own work in the background, unless one of its calls does so first."""
@@ -116,18 +139,14 @@ class JournalLog:
     async def _write(self, runs: Sequence[ServerRun]) -> None:
         if self._is_ending:
             return
-        pieces = {run: self._next_line(run) for run in dict.fromkeys(runs) if self.is_behind(run)}
-        if pieces:
-            await self._sink.append_alone([line for line, _ in pieces.values()])
-        self._logged.update({run: logged for run, (_, logged) in pieces.items()})
+        chains = {run: self._chain_of(run) for run in dict.fromkeys(runs) if self.is_behind(run)}
+        lines = [chain.next_line(run.state_to_save()) for run, chain in chains.items()]
+        if lines:
+            await self._sink.append_alone(lines)
+        self._logged.update(chains)
 
-    def _next_line(self, run: ServerRun) -> tuple[bytes, _Logged]:
-        state = run.state_to_save()
-        record = state.record()
-        before = self._logged.get(run)
-        part = record.since(before.record) if before else None
-        number, bases = (before.lines, [before.line_id]) if before and part else (0, [])
-        piece = journal_line(state, part or record, number).rstrip(b"\n")
-        key = journal_key(run.rollout_id, run.run.attempt_index)
-        line = json_line(JOURNAL, key, piece, bases)
-        return line, _Logged(record, state.journal.version, number + 1, id_of(line))
+    def _chain_of(self, run: ServerRun) -> JournalChain:
+        """Return a copy of the run's chain, which counts only once its next line is durable."""
+        if run in self._logged:
+            return copy.copy(self._logged[run])
+        return JournalChain(journal_key(run.rollout_id, run.run.attempt_index))

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends, wire
-from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read_runs
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.servers.runs.rollout_states import RolloutState, ServerRun
 from quiesce.storage.journal.journal import STEP, Journal, rewound
 from quiesce.storage.journal.records import decode_journal
@@ -79,18 +78,6 @@ def expected_state(request: wire.RunRequest, state: RolloutState | None) -> Save
         f"Cannot continue {request.rollout_id}. This server does not have the saved state that "
         f"the request expects ({expected}).",
     )
-
-
-def logged_state(request: wire.RunRequest) -> SavedRun | None:
-    """Return the run whose journal the request has brought, or raise Refused if it is invalid."""
-    if not request.logged:
-        return None
-    try:
-        return read_runs(lambda _: map(json.loads, request.logged.split("\n")))[request.rollout_id]
-    except (KeyError, ValueError) as problem:
-        raise Refused(
-            wire.BAD_REQUEST, f"The logged journal of {request.rollout_id} is invalid: {problem}"
-        ) from None
 
 
 def recovered_state(

@@ -16,10 +16,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR, RunError
-from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read_logged_run
 from quiesce.replay.work_time import HoldTimes
 from quiesce.servers.hold.gate import ServerGate
 from quiesce.servers.hold.part import Part, PartExport
@@ -39,7 +40,7 @@ from quiesce.servers.http.asgi import (
 from quiesce.servers.runs import outages
 from quiesce.servers.runs.journal_log import JournalLog
 from quiesce.servers.runs.options import Attach, Mode
-from quiesce.servers.runs.resume import expected_state, logged_state, plan_for, recovered_state
+from quiesce.servers.runs.resume import expected_state, plan_for, recovered_state
 from quiesce.servers.runs.retries import Retries
 from quiesce.servers.runs.rollout_states import (
     GATE,
@@ -87,6 +88,7 @@ class RunSettings(ServerSettings):
         parallel_tools: For each tool whose calls may overlap, whether a codec exports it (W97).
         max_blocked_s: By tool, how long another call or its codec may block it.
         locate: Returns where a policy server runs. At another place, it counts as another (L10).
+        log: The job's row log, which takes the place of the files of `write_ahead` (F14).
     """
 
     servers: Mapping[str, str]
@@ -104,6 +106,7 @@ class RunSettings(ServerSettings):
     parallel_tools: Mapping[str, bool] = field(factory=dict)
     max_blocked_s: Mapping[str, float] = field(factory=dict)
     locate: Callable[[str], object] | None = None
+    log: LogSink | None = None
 
 
 def _router_for(settings: RunSettings, own_app: App | None) -> ServiceRouter:
@@ -315,7 +318,19 @@ class RunServer[R: ServerRun](Part[SavedRun | RetainedResult]):
     async def _prepare_recovery(self, request: wire.RunRequest) -> SavedRun | None:
         """Read what a lost server has left of the run, and return its write-ahead journal."""
         written = await self._write_ahead.read(request) if self._write_ahead else None
-        return written or logged_state(request)
+        if written or not request.logged:
+            return written
+        try:
+            return await self._read_logged(request)
+        except (TypeError, ValueError) as problem:
+            raise Refused(
+                wire.BAD_REQUEST,
+                f"The logged journal of {request.rollout_id} is invalid: {problem}",
+            ) from None
+
+    async def _read_logged(self, request: wire.RunRequest) -> SavedRun:
+        """Return the run whose lines the request has brought. Raises ValueError."""
+        return read_logged_run(map(json.loads, request.logged.split("\n")), request.rollout_id)
 
     async def _reply_of(self, run: ServerRun) -> wire.RunReply:
         return await self._when_released(run, run.reply)

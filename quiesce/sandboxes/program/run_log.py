@@ -1,0 +1,53 @@
+"""A program's run in its job's row log: a save point, with the journal up to it (F14.11)."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+
+from attrs import asdict
+
+from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
+from quiesce.participants.data_plane.log_sink import LogSink
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.log_keys import journal_key, session_key
+from quiesce.participants.gym.saved.agents import read_logged_run
+from quiesce.participants.gym.saved.programs import SavePointLine
+from quiesce.sandboxes.backends.contents import Contents
+from quiesce.sandboxes.backends.save_point_log import SavePointLog, read_packs
+from quiesce.sandboxes.program.saved import SavedProgram, SavePoint, point_line, with_fallbacks
+from quiesce.servers.runs.journal_log import JournalChain
+from quiesce.util import strict
+
+
+class RunLog:
+    """Logs one run whenever its save point or the replies in it change."""
+
+    def __init__(self, sink: LogSink, request: wire.RunRequest) -> None:
+        # The run's own key is only for save points, because a journal without one is of no use.
+        self._key = journal_key(request.rollout_id, request.attempt_index)
+        key_of = partial(session_key, request.rollout_id, request.lineage)
+        self._journal = JournalChain(key_of("program/journal"))
+        self._points = SavePointLog(sink, request.rollout_id, key_of("program/contents"))
+
+    def write_soon(self, saved: SavedProgram) -> None:
+        """Log the run, unless its save point is one that only snapshots have."""
+        point = saved.point
+        if point is not None and not (point.state.external or "memory" in point.ways):
+            self._points.write_soon(
+                point.contents, point.needed(), partial(self._lines, saved, point)
+            )
+
+    def _lines(self, saved: SavedProgram, point: SavePoint, packs: list[str]) -> list[bytes]:
+        journal = self._journal.next_line(saved)
+        data = point_line(saved.rollout_id, point).rstrip(b"\n")
+        return [journal, json_line(JOURNAL, self._key, data, [self._journal.last_id, *packs])]
+
+
+def read_logged_program(request: wire.RunRequest, contents: Contents) -> SavedProgram:
+    """Return the run whose lines the request has brought. This blocks, and raises ValueError."""
+    records = list(map(json.loads, request.logged.split("\n")))
+    run = read_logged_run(records, request.rollout_id)
+    [line] = (strict.read(SavePointLine, it, "a save point") for it in records if "ways" in it)
+    point = with_fallbacks(line, read_packs(records, contents), contents)
+    return SavedProgram(**asdict(run, recurse=False), point=point)
