@@ -17,7 +17,7 @@ from pathlib import Path
 
 from attrs import define
 
-from quiesce.participants.histories.archive_format import encode_line
+from quiesce.participants.histories.archive_format import encode_line, signed
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.appender import GroupCommit, LineAppender
@@ -68,6 +68,9 @@ class RolloutArchive:
         waits: Whether `keep` tries until the disk works, and raises OSError after `MAX_WAIT_S`.
             Otherwise a failure loses the line.
 
+    Attributes:
+        root_key: The key of a signed root, which then signs each line.
+
     Raises:
         ValueError: The folder's path is an obvious mistake.
     """
@@ -86,6 +89,7 @@ class RolloutArchive:
         self._overdue = False
         self._errors = ThrottledLog(log)
         self._waits = waits
+        self.root_key: bytes | None = None
         write = self._write_lines
         self._append = LineAppender(write, self.folder).append if waits else GroupCommit(write)
 
@@ -99,7 +103,8 @@ class RolloutArchive:
 
     async def keep_line(self, encode: Callable[[], bytes], incarnation: int) -> None:
         """Like `keep`, for the line that `encode` returns, with its newline, in a thread."""
-        line = _Line(encode, incarnation)
+        key = self.root_key
+        line = _Line(encode if key is None else lambda: signed(encode(), key), incarnation)
         try:
             async with asyncio.timeout(MAX_WAIT_S if self._waits else None):
                 await self._append([line])

@@ -7,6 +7,7 @@ response. They are stored once, because a line would otherwise grow quadraticall
 from __future__ import annotations
 
 import contextlib
+import hmac
 import json
 import re
 import zlib
@@ -29,6 +30,7 @@ from quiesce.participants.histories.found import Head, StoredHistory, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.histories.images import filled_rows, with_images
 from quiesce.participants.histories.live import existing_rows
+from quiesce.storage.format.manifest import normalized
 from quiesce.storage.journal.deltas import Patch, Patcher
 from quiesce.storage.journal.journal import Record
 from quiesce.storage.journal.records import decode_journal, encode_journal
@@ -42,6 +44,8 @@ _HEAD = re.compile(
     rb'\{"version":2,"rollout_id":"([^"\\]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
 )
 _CHECKSUM = re.compile(rb',"crc32":"([0-9a-f]{8})"\}\s*\Z')
+_SIGNATURE = re.compile(rb',"signature":"([0-9a-f]{64})","crc32":"[0-9a-f]{8}"\}\n')
+_SIGNATURE_BYTES = 100  # from its comma to the end of the line
 # How much of a line to parse. Each depth includes the previous ones.
 Depth = Literal["figures", "journal", "rows"]
 
@@ -117,6 +121,24 @@ def encode_line(history: History, incarnation: int) -> bytes:
 def _with_checksum(members: bytes) -> bytes:
     """End a JSON object that lacks its closing brace."""
     return b'%b,"crc32":"%08x"}\n' % (members, zlib.crc32(members))
+
+
+def signed(line: bytes, root_key: bytes) -> bytes:
+    """Return an encoded line with a signature before its checksum."""
+    members = line[: line.rindex(b',"crc32":')]
+    return _with_checksum(b'%b,"signature":"%b"' % (members, _signature(members, root_key)))
+
+
+def is_signed(line: bytes, root_key: bytes) -> bool:
+    """Return whether this key has signed the line."""
+    found = _SIGNATURE.fullmatch(line[-_SIGNATURE_BYTES:])
+    members = line[:-_SIGNATURE_BYTES]
+    return found is not None and hmac.compare_digest(found[1], _signature(members, root_key))
+
+
+def _signature(members: bytes, root_key: bytes) -> bytes:
+    key = hmac.digest(normalized(root_key), b"archive", "sha256")
+    return hmac.digest(key, members, "sha256").hex().encode()
 
 
 def _check(line: bytes) -> None:

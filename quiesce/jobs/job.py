@@ -264,7 +264,7 @@ class Job:
                 getattr(participant, "name", participant),
             )
         rescoring = None
-        if _wants_rescoring(rescore, keep_rollouts, self._store):
+        if _wants_rescoring(rescore, keep_rollouts):
             from quiesce.jobs.playing.rescoring import REFUSING_TURNS, JobRescoring
 
             replay_specs = server_specs(
@@ -950,15 +950,11 @@ def _with_default_client(specs: list[ServerSpec], model: str | Sequence[str]) ->
     return [evolve(spec, model_access=client) if spec.kind == "agent" else spec for spec in specs]
 
 
-def _wants_rescoring(rescore: object, keep_rollouts: bool | Archive, store: Store) -> bool:
+def _wants_rescoring(rescore: object, keep_rollouts: bool | Archive) -> bool:
     if rescore not in (False, True, "rerun_tools"):
         raise ValueError(f'rescore must be True, False or "rerun_tools", not {rescore!r:.80}.')
     if rescore and not keep_rollouts:
         raise ValueError("rescore needs the recorded replies. Leave out keep_rollouts=False.")
-    if rescore and getattr(store, "is_signed", False):
-        raise ValueError(
-            "rescore would replay the archive, which is not signed. Use fresh_rollouts=True."
-        )
     return bool(rescore)
 
 

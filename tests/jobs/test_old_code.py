@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import sys
+import zlib
 from functools import partial
 
 import pytest
@@ -108,6 +109,21 @@ def test_old_rewards_are_marked_until_they_are_rescored(tmp_path, model, way):
     assert {"reward": 10 * number("plain")} in [
         one.result for one in read(tmp_path / "job/rollouts")
     ]
+
+
+@pytest.mark.parametrize("is_forged", [False, True])
+def test_a_signed_job_rescores_only_what_it_has_signed(tmp_path, model, monkeypatch, is_forged):
+    monkeypatch.setenv("QUIESCE_KEY", "a key that is long enough to sign snapshots")
+    again = partial(train, tmp_path, model, names=["plain"])
+    again(1)
+    if is_forged:  # A stranger can give a changed line its checksum, but not its signature.
+        [file] = (tmp_path / "job/rollouts").glob("*.jsonl")
+        members = file.read_bytes().rpartition(b',"crc32"')[0].replace(b'"agent":', b'"agent": ')
+        file.write_bytes(b'%b,"crc32":"%08x"}\n' % (members, zlib.crc32(members)))
+    assert len(list(read(tmp_path / "job/rollouts"))) == 1
+    expected = [number("plain"), True] if is_forged else [10 * number("plain"), False]
+    assert again(10, rescore=True)[0] == {"plain": expected}
+    assert model.calls.total() == 1
 
 
 def test_a_fix_in_a_step_needs_its_calls_again(tmp_path, model):

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import signal
 import socket
 
@@ -261,17 +262,17 @@ async def test_a_batchers_call_outlives_the_rollout_that_started_it(new_job, mod
             assert rewards(await playing) == [[int(reply_to([it])) for it in ("owner", "judge")]]
 
 
-@pytest.mark.parametrize("obstacle", ["effects", "changes", "no_archive", "signed"])
+@pytest.mark.parametrize("obstacle", ["effects", "changes", "no_archive", "unsigned"])
 async def test_a_group_that_cannot_be_replayed_starts_over_in_new_memory(
     new_job, model, tmp_path, obstacle
 ):
     ways = ["event", "polling", "thread_barrier"]
     fields = {obstacle: str(tmp_path / obstacle)} if obstacle in ("effects", "changes") else {}
-    limit = "stuck_s" if obstacle == "signed" else "deadlock_s"
+    limit = "stuck_s" if obstacle == "unsigned" else "deadlock_s"
     tasks = [{"way": way, limit: 2, **fields} for way in ways]
 
     def job_with_obstacle():
-        store = FolderStore(tmp_path / "job", key=b"k" * 32 if obstacle == "signed" else None)
+        store = FolderStore(tmp_path / "job", key=b"k" * 32 if obstacle == "unsigned" else None)
         return new_job(store, keep_rollouts=obstacle != "no_archive")
 
     def play(job):
@@ -279,6 +280,8 @@ async def test_a_group_that_cannot_be_replayed_starts_over_in_new_memory(
 
     hold(model, "rank")
     await interrupt(job_with_obstacle(), model, play, len(ways))
+    for file in (tmp_path / "job/rollouts").glob("*.jsonl"):
+        file.write_bytes(re.sub(rb',"signature":.*', b"}", file.read_bytes()))
     async with job_with_obstacle() as job:
         groups = await play(job)
     assert rewards(groups) == [[total(way)] * SIZE for way in ways]

@@ -189,9 +189,9 @@ class Runtime:
         )
         self._stack.push_async_callback(engine.close)
         await engine.open()
-        is_signed = isinstance(self._store, FolderStore) and self._store.is_signed
+        root_key = root_key_of(self._store) if isinstance(self._store, FolderStore) else None
         mode = modes_for(getattr(self._store, "access", "private")).file
-        self._stack.enter_context(rl.using_root(self.root, mode, is_signed=is_signed))
+        self._stack.enter_context(rl.using_root(self.root, mode, root_key))
         keys = [*(spec.masked_key for spec in self.specs), users_value(DEFAULT_KEY)]
         with contextlib.suppress(OSError):  # A full disk must not prevent a restore.
             KeyDigests(self.root).add(filter(None, keys))

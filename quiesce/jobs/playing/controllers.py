@@ -330,7 +330,7 @@ class JobController(RlController):
         self._saved_sampling: Parameters = {}
         self._saved_max_turns: int | None = None
         self._sent_mark = SentMark(source.position_of)
-        self.finished_journals = FinishedJournals(self.archive.folder) if self.archive else None
+        self.finished_journals: FinishedJournals | None = None
         self._start_overs = Counter[str]()
         self._starting_over = asyncio.Lock()  # The members of a group get stuck together.
         self._pacers = defaultdict[tuple[str, DispatchGate], Pacer](Pacer)
@@ -353,10 +353,11 @@ class JobController(RlController):
         return self._journals.sessions(list(self.ledger.unfinished_entries()), service, is_wanted)
 
     @contextlib.contextmanager
-    def using_root(self, root: Path, mode: int, *, is_signed: bool) -> Iterator[None]:
+    def using_root(self, root: Path, mode: int, root_key: bytes | None) -> Iterator[None]:
         """Use the job's folder, whose lock the caller must hold."""
-        if is_signed:  # A journal can run code, and the archive is not signed.
-            self.finished_journals = None
+        if self.archive is not None:
+            self.archive.root_key = root_key
+            self.finished_journals = FinishedJournals(self.archive.folder, root_key)
         self._sent_mark.open(root, mode)
         if self.settings.code is not None:
             self.settings.code.create_list(mode)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.participants.controller.ledger import LedgerEntry
-from quiesce.participants.histories.archive_format import Depth, decode_line
+from quiesce.participants.histories.archive_format import Depth, decode_line, is_signed
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.query import archive_files
 from quiesce.query.archive_files import ArchivedLine
@@ -22,10 +22,14 @@ MAX_BYTES = CALL_BYTES // 2  # They travel in one request.
 
 
 class FinishedJournals:
-    """An index of an archive folder, which is built on demand, beginning with the newest file."""
+    """An index of an archive folder, which is built on demand, beginning with the newest file.
 
-    def __init__(self, folder: Path) -> None:
+    A journal can run code, so with a `root_key` it ignores the lines that this has not signed.
+    """
+
+    def __init__(self, folder: Path, root_key: bytes | None) -> None:
         self._folder = folder
+        self._root_key = root_key
         self._lock = threading.Lock()
         self._indexed_bytes: dict[Path, int] = {}
         self._lines: dict[Path, dict[tuple[str, int], ArchivedLine]] = {}
@@ -36,7 +40,7 @@ class FinishedJournals:
         room_bytes = MAX_BYTES
         with self._lock, contextlib.suppress(OSError):
             for entry, line in self._find(entries, in_ledger):
-                if (history := _history_in(line, entry, "journal")) is not None:
+                if (history := self._history_in(line, entry, "journal")) is not None:
                     text = json.dumps(encode_journal(history.journal))
                     if (room_bytes := room_bytes - len(text)) < 0:
                         break
@@ -47,7 +51,7 @@ class FinishedJournals:
         """Return a rollout's history with its token rows, if it is intact. It blocks."""
         with self._lock, contextlib.suppress(OSError):
             for _, line in self._find([entry], in_ledger):
-                return _history_in(line, entry, "rows")
+                return self._history_in(line, entry, "rows")
         return None
 
     def _find(
@@ -74,14 +78,16 @@ class FinishedJournals:
                     lines[line.head.rollout_id, line.head.run] = line._replace(offset=offset)
         return lines
 
-
-def _history_in(line: ArchivedLine, entry: LedgerEntry, depth: Depth) -> History | None:
-    try:
-        history = decode_line(*archive_files.read_line(line), depth).history
-    except ValueError:
-        return None
-    has_result = result_digest_of(history) == entry.result_digest
-    return history if has_result and history.journal != NO_JOURNAL else None
+    def _history_in(self, line: ArchivedLine, entry: LedgerEntry, depth: Depth) -> History | None:
+        data, source = archive_files.read_line(line)
+        if self._root_key is not None and not is_signed(data, self._root_key):
+            return None
+        try:
+            history = decode_line(data, source, depth).history
+        except ValueError:
+            return None
+        has_result = result_digest_of(history) == entry.result_digest
+        return history if has_result and history.journal != NO_JOURNAL else None
 
 
 def result_digest_of(history: History) -> str:
