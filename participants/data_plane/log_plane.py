@@ -22,6 +22,7 @@ from quiesce.participants.data_plane.log_lines import (
     all_chunks,
     decode_rows,
     head_of,
+    parse_line,
     texts_of,
 )
 from quiesce.participants.data_plane.log_sink import LogSink
@@ -204,10 +205,16 @@ class LogDataPlane:
         rows = b",".join([lines[call.id].row for call in calls])
         return b"[%b]" % rows, all_chunks(lines.values())
 
-    async def journal_text(self, row: LoggedRow) -> str:
-        """Return the pieces of a run's journal, as lines of JSON. Raises `RowsDamaged`."""
-        lines = await to_daemon(read_with_sources, self.reader.open_segment, [row])
-        return b"\n".join([line.row for line in lines.values()]).decode()
+    async def journal_text(self, rows: Collection[LoggedRow]) -> str:
+        """Return the JSON of exactly these lines, in any order. Raises `RowsDamaged`."""
+
+        def read() -> str:
+            lines = dict(read_lines(self.reader.open_segment, {it.id: it.place for it in rows}))
+            if lost := [row.summary.key for row in rows if row.id not in lines]:
+                raise RowsDamaged(lost)
+            return b"\n".join([parse_line(line).row for line in lines.values()]).decode()
+
+        return await to_daemon(read)
 
     async def append(self, lines: Sequence[bytes]) -> None:
         """Return once these results of `line_of` are durable."""

@@ -54,14 +54,19 @@ def read_with_sources(
     return lines
 
 
-def _places_with_sources(rows: Iterable[LoggedRow]) -> dict[str, Place | None]:
-    places: dict[str, Place | None] = {}
+def with_sources(rows: Iterable[LoggedRow]) -> list[LoggedRow]:
+    """Return these lines, followed by those that they are built from, the nearest first."""
+    unique: dict[str, LoggedRow] = {}
     found = list(rows)
     for row in found:
-        if row.id not in places:
-            places[row.id] = row.place
+        if row.id not in unique:
+            unique[row.id] = row
             found += row.sources
-    return places
+    return list(unique.values())
+
+
+def _places_with_sources(rows: Iterable[LoggedRow]) -> dict[str, Place | None]:
+    return {row.id: row.place for row in with_sources(rows)}
 
 
 class RowIndex:

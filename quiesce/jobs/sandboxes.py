@@ -10,14 +10,26 @@ from functools import partial
 from pathlib import Path
 
 from quiesce.jobs.agents import Folder, is_folder
+from quiesce.sandboxes.backends.base import ToolSandbox
 from quiesce.sandboxes.backends.overlay import OverlaySandbox
-from quiesce.sandboxes.backends.port import CommandSandbox
+from quiesce.sandboxes.backends.port import CommandSandbox, Sandbox, saves_processes
 from quiesce.sandboxes.program.command_line import filled
 from quiesce.sandboxes.terminal.fallback import gvisor_or_container
 from quiesce.sandboxes.terminal.images import SANDBOXES, task_sandbox
 from quiesce.sandboxes.terminal.options import SandboxKind
 
 SAVE_POINTS = "save_points"  # in a job's folder: the sandbox states that are retained for forks
+
+
+def saves_only_files(sandbox: Sandbox | SandboxKind | None) -> bool:
+    """Return whether this argument of an agent gives save points that the job's log can hold.
+
+    Memory is too large to save at each turn, and only a snapshot keeps a state that is stored
+    elsewhere from being deleted.
+    """
+    if sandbox is None or isinstance(sandbox, str):
+        return sandbox != "gvisor"
+    return isinstance(sandbox, ToolSandbox) and not saves_processes(sandbox)
 
 
 def sandbox_for(

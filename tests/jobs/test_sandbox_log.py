@@ -9,6 +9,7 @@ import pytest
 from attrs import evolve
 
 from quiesce import Job, TerminalAgent
+from quiesce.jobs.sandboxes import saves_only_files
 from quiesce.rollouts import read
 from tests.features.agents import TURNS, program
 from tests.jobs import terminal_agents
@@ -65,8 +66,9 @@ async def interrupted(tmp_path, model, agent, task, *, turn, point, victim):
     [
         (f"A=$({RANDOM}); echo $A", "echo once >> log", "echo $A; cat log"),
         (f"{LARGE}; rm -f log", "echo once >> log", "cksum large; cat log"),
+        (RANDOM + " | tee id", "(sleep 0.3; echo once >> log) >/dev/null 2>&1 &", "cat id log"),
     ],
-    ids=["shell", "large file"],
+    ids=["shell", "large file", "short process"],
 )
 async def test_a_terminal_repeats_no_command_and_no_reply(model, tmp_path, lines, victim):
     (tmp_path / "image").mkdir()
@@ -97,3 +99,15 @@ async def test_a_program_repeats_no_command_and_no_reply(model, tmp_path, victim
         texts.append(f"={total}")
     assert (rollout.reward, rollout.turns, len(rollout.trajectories)) == (total, TURNS, 1)
     assert [model.calls["task", turn] for turn in range(3)] == [1, 1, 1]
+
+
+class ServiceSandbox:
+    """Stands for a sandbox whose states may be stored elsewhere."""
+
+
+@pytest.mark.parametrize(
+    ("sandbox", "has_log"),
+    [(None, True), ("docker", True), ("gvisor", False), (ServiceSandbox(), False)],
+)
+def test_only_sandboxes_of_plain_files_are_logged(sandbox, has_log):
+    assert saves_only_files(sandbox) == has_log

@@ -338,13 +338,16 @@ class Failover:
             return placement.home(rollout_id, among) == server.name
 
         async for lines in self.logged_sessions(placement.service_of(server.name), is_home):
-            message = recovery.Logged(lines, ends_restore)
-            try:
-                await self._client.post_for_report(server, recovery.LOGGED, message, READ_TIMEOUT_S)
-            except Unavailable:
-                raise
-            except Refused as refusal:
-                log.warning("Some tool calls since the last snapshot are repeated: %s", refusal)
+            await self.send_logged(server, recovery.Logged(lines, ends_restore))
+
+    async def send_logged(self, server: GymServer, message: recovery.Logged) -> None:
+        """Send a server lines of the job's log. Raises Unavailable."""
+        try:
+            await self._client.post_for_report(server, recovery.LOGGED, message, READ_TIMEOUT_S)
+        except Unavailable:
+            raise
+        except Refused as refusal:
+            log.warning("Some calls since the last snapshot are repeated: %s", refusal)
 
     def _parts(self, server: GymServer, owners: Sequence[str]) -> tuple[FileEntry, ...]:
         """Return the files in the newest snapshot that the replicas named in `owners` saved.

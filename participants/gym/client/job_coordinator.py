@@ -10,7 +10,7 @@ from itertools import cycle
 import httpx
 from attrs import field, frozen
 
-from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import (
@@ -21,7 +21,7 @@ from quiesce.participants.gym.client.client import (
 from quiesce.participants.gym.client.failover import LoggedSessions
 from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.policy_index import PolicyIndex
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol import recovery, wire
 
 COMPARE_TIMEOUT_S = 0.5
 BACKLOG_TIMEOUT_S = 20.0
@@ -98,6 +98,11 @@ class JobCoordinator(GymCoordinator):
     def recall_from_log(self, sessions: LoggedSessions) -> None:
         """Send tools their logged sessions whenever they are told to read a snapshot's (F14)."""
         self._failover.logged_sessions = sessions
+
+    async def send_logged(self, server: str, lines: str) -> None:
+        """Send a server lines of the log that its next run needs. That run reports any outage."""
+        with contextlib.suppress(Unavailable):
+            await self._failover.send_logged(self._client.servers[server], recovery.Logged(lines))
 
     async def restore_logged_sessions(self) -> None:
         """Bring the tools' sessions up to the log. Call it before any run is sent (F14.7)."""

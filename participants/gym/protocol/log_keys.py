@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from quiesce.participants.gym.protocol.wire import capture_key
 
 SESSION = "/session-"  # It is followed by the name of the tool.
+BLOBS = "/blobs"  # It ends the key of lines that are large, and so are read one at a time.
 
 
 def journal_key(rollout_id: str, run: int) -> str:

@@ -8,7 +8,7 @@ from quiesce.fsm.ports.store import FileEntry
 from quiesce.participants.gym.protocol.wire import EXPECT_REVISION, PREFIX, REQUEST
 
 RECALL = f"{PREFIX}/recall"  # optional: without it, rollouts start over
-LOGGED = f"{PREFIX}/logged"  # only on the resource servers of a job that has a log
+LOGGED = f"{PREFIX}/logged"  # only on the servers of a job that has a log
 LINKS = f"{PREFIX}/links"  # optional: without it, a broken link looks like a slow call
 INVENTORY = f"{PREFIX}/inventory"  # optional: without it, a missed `retire` is never repeated
 DATA_PLANE = "the data plane"  # in `Links`; no server can have this name
@@ -89,7 +89,7 @@ class Recall:
 
 @frozen
 class Logged:
-    """Cache these sessions from a job's log, which are lines of sessions.jsonl (F14).
+    """Cache these lines of a job's log, which have sessions or save points (F14).
 
     Attributes:
         ends_restore: No run has been sent yet, so they replace the restored ones that are older.

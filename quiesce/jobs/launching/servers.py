@@ -274,7 +274,7 @@ def server_specs(
         if tool.mode in ("restart_only", "attach") and tool.isolation == "per_session"
     )
     attached = {name: tool.attach for name, tool in named.items() if tool.mode == "attach"}
-    logs_journals = may_use_log and _can_follow_log(named.values(), agent_options)
+    logs_journals = may_use_log and _can_follow_log(agent, named.values(), agent_options)
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
         logs_sessions = logs_journals and (name not in unsaved or name in attached)
@@ -343,8 +343,16 @@ def server_specs(
     ]
 
 
-def _can_follow_log(tools: Collection[Tool], agent_options: Mapping[str, Any]) -> bool:
+def _can_follow_log(
+    agent: Agent, tools: Collection[Tool], agent_options: Mapping[str, Any]
+) -> bool:
     """Return whether each rollout can be logged at its own pace, apart from all others."""
+    if isinstance(agent, CommandAgent | TerminalAgent):
+        from quiesce.jobs.sandboxes import saves_only_files
+
+        options = agent.options if isinstance(agent, CommandAgent) else {}
+        if not saves_only_files(options.get("sandbox", agent.sandbox)):
+            return False
     return not (
         any(tool.isolation == "shared" for tool in tools)
         # A judge may answer a group at once, and two replicas cannot log that in one write.

@@ -236,10 +236,7 @@ class Runtime:
             yield
 
     async def _logs_all_work(self) -> bool:
-        # Only snapshots reach a bucket, and only they have a sandbox's memory and the tokens of
-        # unfinished replies.
-        if any(spec.uses_sandboxes for spec in self.specs):
-            return False
+        # Only snapshots reach a bucket, and only they have the tokens of unfinished replies.
         return type(self._store) is FolderStore and not await self.gym.saves_partial_replies()
 
     def warn_if_version_is_unknown(self) -> None:

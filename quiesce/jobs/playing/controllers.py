@@ -18,8 +18,9 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from functools import partial
 from pathlib import Path
-from typing import Any, final
+from typing import Any, cast, final
 
 from attrs import evolve, field, frozen
 
@@ -431,7 +432,8 @@ class JobController(RlController):
         """Send a run, and the finished rollouts that its server requests for it."""
         await self.flush_log()
         if self._journals and request.expect == "recovery" and (entry := self.in_flight(request)):
-            request = await self._journals.with_journal(request, entry)
+            send_blob = partial(cast("JobCoordinator", self.gym).send_logged, server)
+            request = await self._journals.with_journal(request, entry, send_blob)
             if request.logged and self._restored_runs.get(entry.rollout_id) == entry.attempt_index:
                 request = evolve(request, after_restore=True)
         while True:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from attrs import evolve
@@ -15,8 +16,9 @@ from quiesce.participants.controller.training_rows import keys_by_rollout
 from quiesce.participants.data_plane.log_lines import JOURNAL
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.plane import owner_of
-from quiesce.participants.data_plane.row_index import RowsDamaged
+from quiesce.participants.data_plane.row_index import LoggedRow, RowsDamaged, with_sources
 from quiesce.participants.gym.protocol.log_keys import (
+    BLOBS,
     SESSION,
     journal_keys,
     session_key,
@@ -25,6 +27,7 @@ from quiesce.participants.gym.protocol.log_keys import (
 from quiesce.participants.gym.protocol.wire import UNCERTAIN_SESSION, RunReply, RunRequest
 
 BATCH_CHARS = 1 << 20  # of the sessions that are sent to a tool together
+BLOBS_IN_FLIGHT = 4  # limits the trainer's memory while many programs are recovered
 
 
 class LoggedJournals:
@@ -32,6 +35,7 @@ class LoggedJournals:
 
     def __init__(self, plane: LogDataPlane) -> None:
         self._plane = plane
+        self._blobs_in_flight = asyncio.Semaphore(BLOBS_IN_FLIGHT)
 
     def key_of(self, entry: LedgerEntry) -> str | None:
         """Return the key of the newest journal of the rollout's current history, if it has one."""
@@ -68,8 +72,10 @@ class LoggedJournals:
         with contextlib.suppress(OSError):
             await self._plane.catch_up()
         for entry in entries:
+            if not is_wanted(entry.rollout_id):
+                continue
             key = session_key(entry.rollout_id, entry.lineage, service)
-            if is_wanted(entry.rollout_id) and (text := await self._text_of(key)):
+            async for text in self._texts_of(key):
                 if batch and len(batch) + len(text) > BATCH_CHARS:
                     yield batch
                     batch = ""
@@ -77,19 +83,39 @@ class LoggedJournals:
         if batch:
             yield batch
 
-    async def with_journal(self, request: RunRequest, entry: LedgerEntry) -> RunRequest:
-        """Add its journal to a recovery. Without one, that continues from the last snapshot."""
+    async def with_journal(
+        self, request: RunRequest, entry: LedgerEntry, send_blob: Callable[[str], Awaitable[None]]
+    ) -> RunRequest:
+        """Add its journal to a recovery. Without one, that continues from the last snapshot.
+
+        The blobs that the journal needs go ahead of the request, through `send_blob`.
+        """
         with contextlib.suppress(OSError):
             await self._plane.catch_up()
-        key = self.key_of(entry)
-        return evolve(request, logged=await self._text_of(key)) if key else request
-
-    async def _text_of(self, key: str) -> str:
-        """Return the lines of a journal or a session, or "" if they are lost."""
+        blobs, others = self._lines_of(self.key_of(entry) or "")
         with contextlib.suppress(OSError, RowsDamaged):
-            if row := self._plane.index.rows[JOURNAL].get(key):
-                return await self._plane.journal_text(row)
-        return ""
+            for blob in blobs:
+                async with self._blobs_in_flight:
+                    await send_blob(await self._plane.journal_text([blob]))
+            if others:
+                return evolve(request, logged=await self._plane.journal_text(others))
+        return request
+
+    async def _texts_of(self, key: str) -> AsyncIterator[str]:
+        """Yield each blob of a session, and then its other lines, until one is lost."""
+        blobs, others = self._lines_of(key)
+        with contextlib.suppress(OSError, RowsDamaged):
+            for blob in blobs:
+                yield await self._plane.journal_text([blob])
+            if others:
+                yield await self._plane.journal_text(others)
+
+    def _lines_of(self, key: str) -> tuple[list[LoggedRow], list[LoggedRow]]:
+        """Return the blobs of a journal or a session, oldest first, and its other lines."""
+        row = self._plane.index.rows[JOURNAL].get(key)
+        lines = with_sources([row] if row else [])
+        blobs = [line for line in reversed(lines) if line.summary.key.endswith(BLOBS)]
+        return blobs, [line for line in lines if not line.summary.key.endswith(BLOBS)]
 
     def ahead_of(self, found: Found, ledger: RolloutLedger) -> list[LedgerEntry]:
         """Return the rollouts of a restored ledger whose journals may be newer than Gym's part."""

@@ -7,14 +7,16 @@ point is one line that builds on the last pack, so the log frees what no save po
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextvars import Context
 from typing import Any
 
 import msgspec
+from attrs import define, field
 
 from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
+from quiesce.participants.gym.protocol.log_keys import BLOBS
 from quiesce.sandboxes.backends.contents import SLACK_BYTES, Contents
 from quiesce.storage.parts.shared_log import id_of
 from quiesce.util.daemons import to_daemon
@@ -39,13 +41,13 @@ class SavePointLog:
     """Writes one rollout's newest save point in the background.
 
     Args:
-        key: The key of its packs in the log.
+        key: The key of the rollout's session, which that of its packs extends.
     """
 
     def __init__(self, sink: LogSink, rollout_id: str, key: str) -> None:
         self._sink = sink
         self._rollout_id = rollout_id
-        self._key = key
+        self._key = key + BLOBS
         self._due: tuple[Contents, frozenset[str], Encode] | None = None
         self._task: asyncio.Task[None] | None = None
         self._begin_chain()
@@ -108,14 +110,33 @@ class SavePointLog:
         return line
 
 
-def read_packs(records: Iterable[Mapping[str, Any]], contents: Contents) -> frozenset[str]:
-    """Fill `contents` from the packs among one rollout's records, and return the needed digests.
+@define
+class _Chain:
+    contents: Contents
+    needed: set[str] = field(factory=set)
+    pack_count: int = 0
 
-    This blocks, and raises ValueError if a pack is invalid.
-    """
-    needed = set[str]()
-    for record in sorted((it for it in records if "pack" in it), key=lambda it: it["pack"]):
+
+class PackReader:
+    """Collects the packs that the trainer sends ahead of their save points."""
+
+    def __init__(self, new_contents: Callable[[], Contents] = Contents) -> None:
+        self._new_contents = new_contents
+        self._chains: dict[str, _Chain] = {}  # by rollout
+
+    async def add(self, record: Mapping[str, Any]) -> None:
+        """Apply a pack, unless an earlier one is missing. Raises ValueError if it is invalid."""
         pack = msgspec.convert(record, _Pack)
-        needed.difference_update(pack.dropped)
-        needed.update(map(contents.add, pack.added))
-    return frozenset(needed)
+        if pack.pack == 0:
+            self._chains[pack.rollout_id] = _Chain(self._new_contents())
+        chain = self._chains.get(pack.rollout_id)
+        if chain is not None and chain.pack_count == pack.pack:
+            added = await to_daemon(lambda: [chain.contents.add(data) for data in pack.added])
+            chain.needed.difference_update(pack.dropped)
+            chain.needed.update(added)
+            chain.pack_count = pack.pack + 1
+
+    def take(self, rollout_id: str, count: int) -> tuple[frozenset[str], Contents] | None:
+        """Return the `count` digests of a save point with their contents, if all have arrived."""
+        chain = self._chains.pop(rollout_id, None) or _Chain(self._new_contents())
+        return (frozenset(chain.needed), chain.contents) if len(chain.needed) == count else None

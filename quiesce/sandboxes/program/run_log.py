@@ -13,8 +13,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.log_keys import journal_key, session_key
 from quiesce.participants.gym.saved.agents import read_logged_run
 from quiesce.participants.gym.saved.programs import SavePointLine
-from quiesce.sandboxes.backends.contents import Contents
-from quiesce.sandboxes.backends.save_point_log import SavePointLog, read_packs
+from quiesce.sandboxes.backends.save_point_log import PackReader, SavePointLog
 from quiesce.sandboxes.program.saved import SavedProgram, SavePoint, point_line, with_fallbacks
 from quiesce.servers.runs.journal_log import JournalChain
 from quiesce.util import strict
@@ -28,12 +27,11 @@ class RunLog:
         self._key = journal_key(request.rollout_id, request.attempt_index)
         key_of = partial(session_key, request.rollout_id, request.lineage)
         self._journal = JournalChain(key_of("program/journal"))
-        self._points = SavePointLog(sink, request.rollout_id, key_of("program/contents"))
+        self._points = SavePointLog(sink, request.rollout_id, key_of("program"))
 
     def write_soon(self, saved: SavedProgram) -> None:
-        """Log the run, unless its save point is one that only snapshots have."""
-        point = saved.point
-        if point is not None and not (point.state.external or "memory" in point.ways):
+        """Log the run in the background, if it has a save point."""
+        if (point := saved.point) is not None:
             self._points.write_soon(
                 point.contents, point.needed(), partial(self._lines, saved, point)
             )
@@ -44,10 +42,14 @@ class RunLog:
         return [journal, json_line(JOURNAL, self._key, data, [self._journal.last_id, *packs])]
 
 
-def read_logged_program(request: wire.RunRequest, contents: Contents) -> SavedProgram:
-    """Return the run whose lines the request has brought. This blocks, and raises ValueError."""
+def read_logged_program(request: wire.RunRequest, packs: PackReader) -> SavedProgram | None:
+    """Return the run whose lines the request has brought, or None if its files have not arrived.
+
+    Raises ValueError if the lines are invalid.
+    """
     records = list(map(json.loads, request.logged.split("\n")))
     run = read_logged_run(records, request.rollout_id)
     [line] = (strict.read(SavePointLine, it, "a save point") for it in records if "ways" in it)
-    point = with_fallbacks(line, read_packs(records, contents), contents)
-    return SavedProgram(**asdict(run, recurse=False), point=point)
+    if (files := packs.take(request.rollout_id, line.contents)) is None:
+        return None
+    return SavedProgram(**asdict(run, recurse=False), point=with_fallbacks(line, *files))

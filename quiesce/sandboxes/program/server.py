@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import json
 import math
 import os
 from abc import ABC, abstractmethod
@@ -21,7 +22,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables.hold import CLOSING
 from quiesce.models.trained_models import ModelNames, TrainedModels
-from quiesce.participants.gym.protocol import placement, wire
+from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.ends import (
     AGENT_ERROR,
@@ -60,6 +61,7 @@ from quiesce.sandboxes.backends.port import (
     sandbox_of,
     saves_processes,
 )
+from quiesce.sandboxes.backends.save_point_log import PackReader
 from quiesce.sandboxes.program import saved
 from quiesce.sandboxes.program.attempt import ProgramAttempt
 from quiesce.sandboxes.program.budget import Limit, Limits, OwnLimits
@@ -78,7 +80,7 @@ from quiesce.sandboxes.program.saver import ProgramContext
 from quiesce.sandboxes.program.state_gc import StateCollector
 from quiesce.servers.hold.routes import Route
 from quiesce.servers.http.asgi import LOOPBACK, address_of, log_raised
-from quiesce.servers.http.limits import LISTS_BYTES
+from quiesce.servers.http.limits import LISTS_BYTES, STATE_BYTES
 from quiesce.servers.http.listening import serving
 from quiesce.servers.runs import outages
 from quiesce.servers.runs.resume import plan_for
@@ -210,6 +212,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
         self._new_contents = partial(Contents, folder)
+        self._packs = PackReader(self._new_contents)
         self._part = self._programs = saved.ProgramPart(self._rollouts)
         service = placement.service_of(settings.name)
         self._state_collector = StateCollector(
@@ -239,6 +242,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
         self.app.routes[f"{wire.CHECKPOINT}/status"] = Route(wire.Control, self._status)
         precopy = Route(wire.Precopy, self._precopy, LISTS_BYTES)
         self.app.routes[f"{wire.CHECKPOINT}/precopy"] = precopy
+        self.app.routes[recovery.LOGGED] = Route(recovery.Logged, self._receive_pack, STATE_BYTES)
         self._due_for: Fence | None = None  # the last save for which save points were requested
         self._unsaved: list[ProgramAttempt] = []  # due, because this hold had no precopy
         self._late_saves: list[asyncio.Task[Any]] = []
@@ -329,8 +333,16 @@ class ProgramServerCore(RunServer[ProgramRun]):
         holds = self._holds_of(request)
         return ProgramRun(request, plan, saved, self._rollouts.mark_dirty, holds, run_log=run_log)
 
-    async def _read_logged(self, request: wire.RunRequest) -> SavedRun:
-        return await to_daemon(read_logged_program, request, self._new_contents())
+    async def _receive_pack(self, message: recovery.Logged) -> wire.Report:
+        """Store files from the job's log, for the recovery whose request follows."""
+        try:
+            await self._packs.add(json.loads(message.lines))
+        except ValueError as problem:
+            raise Refused(wire.BAD_REQUEST, f"Logged files are invalid: {problem}") from None
+        return self.gate.status()
+
+    def _read_logged(self, request: wire.RunRequest) -> SavedRun | None:
+        return read_logged_program(request, self._packs)
 
     async def _play(self, run: ProgramRun) -> tuple[Any, RunError | None]:
         """Start or resume the program, and return its result and its error message."""

@@ -45,7 +45,7 @@ from quiesce.sandboxes.backends.port import (
     ExecResult,
     State,
 )
-from quiesce.sandboxes.backends.save_point_log import SavePointLog, read_packs
+from quiesce.sandboxes.backends.save_point_log import PackReader, SavePointLog
 from quiesce.sandboxes.program.state_gc import StateCollector
 from quiesce.sandboxes.terminal.client import (
     ERROR_KIND,
@@ -76,12 +76,20 @@ TERMINALS = "terminals"
 FORK_ADVICE = "Forks need forkable=True, and with live processes also gVisor or reexecute=True"
 TEXT_BYTES = 1 << 20
 SAVE_DELAY_S = 0.02  # A command that follows within this time does not wait for a save point.
+RETRY_SAVE_S = 0.5
 
 
 @frozen
 class _TerminalLine:
     rollout_id: str
     log: CommandLog
+
+
+@frozen
+class _LoggedLine(_TerminalLine):
+    """Its packs say which files it needs, so that the line has only their number."""
+
+    contents: int
 
 
 @frozen
@@ -101,6 +109,8 @@ class _OpenTerminal:
         is_due: A snapshot found it busy, so it is saved as soon as its command ends.
         is_verified: Its last call was the verifier's, after which the rollout needs no sandbox.
         points: Writes its save points to the job's row log.
+        logged: What it has last given to `points`.
+        timer: Starts the next save for the row log.
     """
 
     session: TerminalSession
@@ -112,6 +122,8 @@ class _OpenTerminal:
     is_verified: bool = False
     was_recovered: bool = False
     points: SavePointLog | None = None
+    logged: CommandLog | None = None
+    timer: asyncio.TimerHandle | None = None
 
 
 @frozen(kw_only=True, repr=False)
@@ -145,6 +157,7 @@ class TerminalServer(Part[SavedTerminal]):
         self._reexecute = settings.reexecute
         self._archive = None if settings.archive is None else StateArchive(settings.archive)
         self._log = settings.log
+        self._packs = PackReader()
         self._open: dict[str, _OpenTerminal] = {}
         self._staged, self._incarnation = {}, 0
         self._exported, self._chunks = TrackedDict[SavedTerminal](), TrackedDict[None]()
@@ -266,8 +279,8 @@ class TerminalServer(Part[SavedTerminal]):
             terminal.is_verified = request.call.request is None
             if request.call.request and (terminal.is_due or self._archive):
                 terminal.saving = self._spawn(self._save(terminal))
-            elif request.call.request and self._log and terminal.session.is_loggable:
-                self._spawn(self._save_unless_followed(terminal))
+            elif request.call.request and self._log:
+                self._save_after(terminal, SAVE_DELAY_S)
         return _response(command, result, binary=request.binary)
 
     def _may_be_recalled(self, terminal: _OpenTerminal) -> bool:
@@ -343,19 +356,29 @@ class TerminalServer(Part[SavedTerminal]):
             else:
                 await self._save(terminal)
 
-    async def _save_unless_followed(self, terminal: _OpenTerminal) -> None:
-        await asyncio.sleep(SAVE_DELAY_S)
-        async with self._save_slots:
-            if not terminal.calls:
-                await self._save(terminal)
+    def _save_after(self, terminal: _OpenTerminal, delay_s: float) -> None:
+        """Take a save point for the log after this time, unless another command has begun."""
 
-    async def _save(self, terminal: _OpenTerminal) -> None:
+        async def save() -> None:
+            async with self._save_slots:
+                if terminal.calls:
+                    return
+                await self._save(terminal, is_last_try=False)
+            if terminal.session.has_changed and terminal.timer is timer:
+                self._save_after(terminal, max(RETRY_SAVE_S, 2 * delay_s))  # A process may end.
+
+        if terminal.timer is not None:
+            terminal.timer.cancel()
+        timer = asyncio.get_running_loop().call_later(delay_s, lambda: self._spawn(save()))
+        terminal.timer = timer
+
+    async def _save(self, terminal: _OpenTerminal, *, is_last_try: bool = True) -> None:
         session = terminal.session
         async with terminal.lock:
             terminal.is_due = False
             if not session.has_changed:
                 return
-            await session.save()
+            await session.save(is_last_try=is_last_try)
             self._write_to_log(terminal)
             try:
                 if self._archive:
@@ -371,18 +394,19 @@ class TerminalServer(Part[SavedTerminal]):
 
     def _write_to_log(self, terminal: _OpenTerminal) -> None:
         saved = terminal.session.saved
-        if self._log is None or not terminal.session.is_loggable:
+        if self._log is None or saved.log == terminal.logged:
             return
+        terminal.logged = saved.log
         name = terminal.caller.rollout_id
         key = session_key(name, terminal.caller.lineage, TERMINAL)
+        needed = saved.log.needed()
 
         def encode(packs: list[str]) -> list[bytes]:
-            # The packs say which files it needs, so that a line does not grow with their number.
-            line = _TerminalLine(name, saved.log.with_files(frozenset()))
+            line = _LoggedLine(name, saved.log.with_files(frozenset()), len(needed))
             return [json_line(JOURNAL, key, msgspec.json.encode(line), packs)]
 
-        terminal.points = terminal.points or SavePointLog(self._log, name, f"{key}/contents")
-        terminal.points.write_soon(saved.contents, saved.log.needed(), encode)
+        terminal.points = terminal.points or SavePointLog(self._log, name, key)
+        terminal.points.write_soon(saved.contents, needed, encode)
 
     def _states(self) -> Iterator[State]:
         """Yield the sandbox states that may still go into a snapshot."""
@@ -496,8 +520,8 @@ class TerminalServer(Part[SavedTerminal]):
     async def _load_logged(self, message: recovery.Logged) -> wire.Report:
         """Use the terminals from a job's log now, or cache them for the recall that follows."""
         try:
-            logged = await to_daemon(_read_logged, message.lines)
-        except (KeyError, TypeError, ValueError) as problem:
+            logged = await self._read_logged(message.lines)
+        except (TypeError, ValueError) as problem:
             raise Refused(wire.BAD_REQUEST, f"A logged terminal is invalid: {problem}") from None
         if not message.ends_restore:
             self._recalled.add(logged)
@@ -507,6 +531,19 @@ class TerminalServer(Part[SavedTerminal]):
                 self._add_restored(name, saved)  # No sandbox has started yet.
         self.gate.touch()
         return self.gate.status()
+
+    async def _read_logged(self, lines: str) -> dict[str, SavedTerminal]:
+        """Return the terminals that these lines of the row log complete, by rollout."""
+        terminals = {}
+        for record in map(json.loads, lines.split("\n")):
+            if "pack" in record:
+                await self._packs.add(record)
+                continue
+            line = msgspec.convert(record, _LoggedLine)
+            if (files := self._packs.take(line.rollout_id, line.contents)) is not None:
+                digests, contents = files
+                terminals[line.rollout_id] = SavedTerminal(line.log.with_files(digests), contents)
+        return terminals
 
     def _is_newest(self, name: str, in_snapshot: SavedTerminal) -> bool:
         """Return whether a snapshot's terminal replaces the one that the log may have supplied."""
@@ -538,6 +575,8 @@ class TerminalServer(Part[SavedTerminal]):
                 await terminal.session.stop()
 
         terminal = self._open.pop(name)
+        if terminal.timer is not None:
+            terminal.timer.cancel()
         for call in terminal.calls:
             call.cancel()
         self._spawn(stop())
@@ -552,21 +591,6 @@ async def _run(
         timeout_s = min(limit_ms / 1000, call.request.timeout_s or float("inf"))
         call = evolve(call, request=evolve(call.request, timeout_s=timeout_s))
     return await terminal.session.run_or_restore(request.position, key, call, idle_s)
-
-
-def _read_logged(lines: str) -> dict[str, SavedTerminal]:
-    """Return the terminals in these lines of the row log, by rollout. This blocks."""
-    by_rollout = defaultdict[str, list[Any]](list)
-    for record in map(json.loads, lines.split("\n")):
-        by_rollout[record["rollout_id"]].append(record)
-    terminals = {}
-    for name, records in by_rollout.items():
-        [line] = (msgspec.convert(record, _TerminalLine) for record in records if "log" in record)
-        contents = Contents()
-        terminals[name] = SavedTerminal(
-            line.log.with_files(read_packs(records, contents)), contents
-        )
-    return terminals
 
 
 def _last_id(commands: CommandLog) -> str:

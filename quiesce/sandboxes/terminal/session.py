@@ -120,12 +120,6 @@ class TerminalSession:
         return self._lifecycle.state == table.CHANGED
 
     @property
-    def is_loggable(self) -> bool:
-        """Whether its save points are only files, which the job's row log can hold."""
-        point = self.log.point
-        return not (saves_processes(self._sandbox) or (point and point.state.external))
-
-    @property
     def log(self) -> CommandLog:
         return self.saved.log
 
@@ -224,21 +218,28 @@ class TerminalSession:
         self._lifecycle.fire(table.RECORD)
         return command, result
 
-    async def save(self) -> None:
-        """Take a new save point if that is possible. Otherwise the previous one remains."""
+    async def save(self, *, is_last_try: bool = True) -> None:
+        """Take a new save point if that is possible. Otherwise the previous one remains.
+
+        Args:
+            is_last_try: Whether a failure is reported, and ends the tries until the next command.
+        """
         async with self._saving:
             is_running = self._lifecycle.state == table.RUNNING
             if not (saves_processes(self._sandbox) if is_running else self.has_changed):
                 return
             self._lifecycle.fire(table.SAVE)
+            is_stuck = False
             try:
                 await self._save()
-                return
             except Exception as error:  # noqa: BLE001  the sandbox may be user code
-                self._warn(str(error))
-                if not isinstance(error, ShellStuck):
-                    return
-        await self.stop()  # The shell's late response would pass for that of the next command.
+                is_stuck = isinstance(error, ShellStuck)
+                if is_last_try or is_stuck:
+                    self._warn(str(error))
+            if not is_last_try and self.log.saved_commands < len(self.log.commands):
+                self._lifecycle.fire(table.DEFER)
+        if is_stuck:
+            await self.stop()  # The shell's late response would pass for that of the next command.
 
     async def _save(self) -> None:
         count = len(self.log.commands)

@@ -321,15 +321,15 @@ class RunServer[R: ServerRun](Part[SavedRun | RetainedResult]):
         if written or not request.logged:
             return written
         try:
-            return await self._read_logged(request)
+            return self._read_logged(request)
         except (TypeError, ValueError) as problem:
             raise Refused(
                 wire.BAD_REQUEST,
                 f"The logged journal of {request.rollout_id} is invalid: {problem}",
             ) from None
 
-    async def _read_logged(self, request: wire.RunRequest) -> SavedRun:
-        """Return the run whose lines the request has brought. Raises ValueError."""
+    def _read_logged(self, request: wire.RunRequest) -> SavedRun | None:
+        """Return the run whose lines the request has brought, if usable. Raises ValueError."""
         return read_logged_run(map(json.loads, request.logged.split("\n")), request.rollout_id)
 
     async def _reply_of(self, run: ServerRun) -> wire.RunReply:

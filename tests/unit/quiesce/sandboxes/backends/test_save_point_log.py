@@ -9,9 +9,10 @@ import pytest
 from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.log_sink import LogSink
+from quiesce.participants.data_plane.row_index import with_sources
 from quiesce.sandboxes.backends import save_point_log
 from quiesce.sandboxes.backends.contents import Contents
-from quiesce.sandboxes.backends.save_point_log import SavePointLog, read_packs
+from quiesce.sandboxes.backends.save_point_log import PackReader, SavePointLog
 
 FILE_BYTES = 1000
 
@@ -32,7 +33,7 @@ class Sandbox:
 
     def save(self, number, files):
         needed = frozenset(map(self.contents.add, files))
-        data = json.dumps({"number": number}).encode()
+        data = json.dumps({"number": number, "count": len(needed)}).encode()
         self.log.write_soon(
             self.contents, needed, lambda packs: [json_line(JOURNAL, "point", data, packs)]
         )
@@ -41,10 +42,13 @@ class Sandbox:
         """Wait for the next save point, and return its number and its files."""
         await self.written.get()
         [row] = await self.plane.find(JOURNAL, ["point"])
-        records = list(map(json.loads, (await self.plane.journal_text(row)).split("\n")))
-        contents = Contents()
-        files = set(map(contents.get, read_packs(records, contents)))
-        return next(record["number"] for record in records if "number" in record), files
+        point, *packs = with_sources([row])
+        reader = PackReader()
+        for pack in reversed(packs):
+            await reader.add(json.loads(await self.plane.journal_text([pack])))
+        record = json.loads(await self.plane.journal_text([point]))
+        digests, contents = reader.take("p0_g0", record["count"])
+        return record["number"], set(map(contents.get, digests))
 
 
 @pytest.fixture
@@ -72,3 +76,10 @@ async def test_a_newer_save_point_overtakes_one_that_waits(sandbox):
     sandbox.save(0, [b"old"])
     sandbox.save(1, [b"new"])
     assert await sandbox.logged() == (1, {b"new"})
+
+
+async def test_a_save_point_is_unusable_if_a_pack_has_not_arrived():
+    reader = PackReader()
+    for number, data in ((0, "YQ=="), (2, "Yg==")):
+        await reader.add({"rollout_id": "p0_g0", "pack": number, "added": [data], "dropped": []})
+    assert reader.take("p0_g0", 2) is None

@@ -49,7 +49,7 @@ async def test_a_commit_does_not_wait_for_a_save_point_that_hangs(tmp_path):
     )
     ends = asyncio.Event()
     terminal = server._terminal_of(CallingRun("p0_g0", wire.RunId(0, 0), 0))
-    terminal.session, server.gate = mock.AsyncMock(save=ends.wait), mock.AsyncMock()
+    terminal.session, server.gate = mock.AsyncMock(save=lambda **_: ends.wait()), mock.AsyncMock()
     terminal.session.log.point = None
     await server._commit(message := mock.Mock(fence=server.gate.fence, timeout_s=0.01))
     server.gate.commit.assert_awaited_once_with(message)
