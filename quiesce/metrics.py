@@ -22,9 +22,8 @@ from quiesce.fsm.ports.outcome import (
     Paused,
     Restored,
     Saved,
-    Skipped,
-    SkipReason,
     Unresolved,
+    is_needless,
 )
 from quiesce.fsm.ports.participant import Outcome
 from quiesce.monitoring.watch import outcome_to_json
@@ -126,7 +125,7 @@ class Metrics:
                 self._steps.labels(f"paused_{step}").observe(seconds)
         if isinstance(outcome, Saved | Aborted | Unresolved | Paused | NotPaused):
             self._unreleased.set(sum(map(len, outcome.unreleased.values())))
-        if isinstance(outcome, Restored) or _is_unchanged(outcome):
+        if isinstance(outcome, Restored) or is_needless(outcome):
             self._saved_at.set_to_current_time()
         if isinstance(outcome, Saved):
             self._saved(outcome)
@@ -162,11 +161,6 @@ class _RunCosts(Collector):
                 if key.startswith(f"{name}/"):
                     family.add_metric([key.partition("/")[2]], count)
             yield family
-
-
-def _is_unchanged(outcome: Outcome) -> bool:
-    """Return whether the save was skipped because the last snapshot is still current."""
-    return isinstance(outcome, Skipped) and outcome.reason is SkipReason.NOTHING_CHANGED
 
 
 __all__ = ["Metrics"]

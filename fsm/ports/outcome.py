@@ -116,6 +116,7 @@ class SkipReason(enum.Enum):
 
     ATTEMPT_IN_PROGRESS = "another attempt is in progress"
     NOTHING_CHANGED = "nothing changed since the last snapshot"
+    LOGGED = "the job's log has all work since the last snapshot"
     OPTIMIZER_COMMIT = "the trainer is committing an optimizer step"
     HELD_OFF = "the trainer holds snapshots off"
     NO_TRAINER_ANCHOR = "no trainer checkpoint exists that this snapshot could belong to"
@@ -208,6 +209,12 @@ class Skipped:
 
     reason: SkipReason
     detail: str = ""
+
+
+def is_needless(outcome: object) -> bool:
+    """Return whether a save was skipped because a restore would already find all work."""
+    needless = SkipReason.NOTHING_CHANGED, SkipReason.LOGGED
+    return isinstance(outcome, Skipped) and outcome.reason in needless
 
 
 def left_out(facts: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:

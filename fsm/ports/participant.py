@@ -205,6 +205,7 @@ class Attempt(HookContext):
         answer_timeout_s: In `save_before`, the time after which a server that has not answered a
             short message counts as silent. It is None in a save without a deadline.
         is_periodic: Whether the engine's timer began the save, and not the trainer.
+        stays_paused: Whether rollouts stay paused after the save, as before the job stops.
     """
 
     _draft: Draft | None
@@ -215,6 +216,7 @@ class Attempt(HookContext):
     releases_at_cut: bool = field(default=False, kw_only=True)
     answer_timeout_s: float | None = field(default=None, kw_only=True)
     is_periodic: bool = field(default=False, kw_only=True)
+    stays_paused: bool = field(default=False, kw_only=True)
 
     @property
     def folder(self) -> str:

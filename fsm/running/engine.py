@@ -355,7 +355,7 @@ class SnapshotEngine:
             self._in_preflight.budget = budget
             try:
                 async with self._preemptible() as timeout:
-                    saving = await self._preflight(self._in_preflight)
+                    saving = await self._preflight(self._in_preflight, then)
             except TimeoutError:
                 if not timeout.expired():
                     raise
@@ -383,7 +383,7 @@ class SnapshotEngine:
         # With a deadline, no release may take the time that the seal needs.
         return SAVE if budget or self.config.release_at == "publish" else SAVE_RELEASE_AT_CUT
 
-    async def _preflight(self, operation: Operation) -> SaveSteps:
+    async def _preflight(self, operation: Operation, then: Then) -> SaveSteps:
         """Raise `Skip` if there is any reason not to save, before anything is paused (S7)."""
         if self._held is not None:
             if not self._held.over:
@@ -401,6 +401,7 @@ class SnapshotEngine:
         operation.label = f"save-{operation.fence.incarnation}-{operation.fence.sequence}"
         saving = SaveSteps(self._context, operation, anchor, self._last_saved)
         saving.is_periodic = self._is_periodic()
+        saving.stays_paused = then == "stay_paused"
         await saving.preflight()
         return saving
 

@@ -69,6 +69,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
         super().__init__(engine_context, operation)
         self.anchor, self.last_saved = anchor, last_saved
         self.is_periodic = False
+        self.stays_paused = False
         self.draft: Draft | None = None
         self.publication: Publication | None = None
         self.releasing = ParticipantRelease(self, "resume")
@@ -87,6 +88,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
             releases_at_cut=config.release_at == "cut" and budget is None,
             answer_timeout_s=None if budget is None else budget.response_timeout_s,
             is_periodic=self.is_periodic,
+            stays_paused=self.stays_paused,
         )
 
     async def preflight(self) -> None:

@@ -329,7 +329,6 @@ class RlController:
         runs: Mapping[str, tuple[str, int] | None],
         *,
         after_loss: bool,
-        _carried: Collection[str] = (),
     ) -> dict[str, str]:
         """Return the started rollouts that are missing from the snapshot, with reasons (S20).
 
@@ -342,10 +341,6 @@ class RlController:
         """
         reasons, fresh = {}, []
         for entry in self.ledger.started_except(runs):
-            if self._has_logged_journal(entry, is_saved=entry.rollout_id in runs):
-                continue
-            if entry.server in _carried:
-                continue  # It is saved as of that part, even if it had not started then (L17).
             if entry.rollout_id in runs:
                 if (run := runs[entry.rollout_id]) and (reason := mismatch_reason(entry, *run)):
                     reasons[entry.rollout_id] = reason
@@ -360,10 +355,6 @@ class RlController:
                     reasons[entry.rollout_id] = NOT_IN_GYM
         self._unsaved = reasons.keys()
         return reasons
-
-    def _has_logged_journal(self, entry: LedgerEntry, *, is_saved: bool) -> bool:  # noqa: ARG002
-        """Return whether a restore recovers the rollout, given whether a server has saved it."""
-        return False
 
     def check_recovered(self, runs: Collection[str]) -> None:
         """Abort the save if the snapshot would lack a run that is being moved off a lost server.

@@ -14,11 +14,9 @@ from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Re
 from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
 from quiesce.participants.controller import bookkeeping
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.costs import capture_keys
 from quiesce.participants.controller.ledger import references
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.restoring import (
-    NEWER_THAN_PART,
     REQUIRED_RECORDS,
     ControllerState,
 )
@@ -30,10 +28,8 @@ from quiesce.participants.controller.state import (
     Records,
     RlState,
     Watched,
-    WatchesServers,
 )
 from quiesce.participants.data_plane.participant import INSPECTED
-from quiesce.participants.data_plane.plane import owner_of
 from quiesce.storage.parts.part import has_records
 from quiesce.util import strict
 
@@ -68,7 +64,6 @@ class Controller(Participant):
     ) -> None:
         self.rl, self.calls, self.ack_limit_s = rl, frozenset(calls), ack_limit_s
         self._saved: tuple[object, ...] | None = None  # fence, changes and anchor of the last cut
-        self._saved_mutations = 0
         self._before: Records | None = None  # the bookkeeping that a restore replaced
         self._gave_up_waiting: Fence | None = None  # the last save whose wait failed
 
@@ -84,22 +79,6 @@ class Controller(Participant):
         unchanged = seen is not None and self._saved == (attempt.last_saved, seen, attempt.anchor)
         if unchanged and not attempt.independent:
             raise Skip(SkipReason.NOTHING_CHANGED)
-        if seen is None and attempt.is_periodic and await self._all_rollouts_wait(attempt):
-            raise Skip(SkipReason.NOTHING_CHANGED)
-
-    async def _all_rollouts_wait(self, attempt: Attempt) -> bool:
-        """Return whether the last snapshot has the rollouts in flight as they are now (S7)."""
-        rl = self.rl
-        known = {self.name, "gym", "data_plane"}
-        if not isinstance(rl, RlController) or attempt.participants != known:
-            return False  # Other participants cannot tell whether they have changed.
-        return (
-            attempt.last_saved is not None
-            and self._saved == (attempt.last_saved, None, attempt.anchor)
-            and self._saved_mutations == rl.barrier.mutations
-            and isinstance(rl, WatchesServers)
-            and await rl.servers_are_unchanged(attempt.last_saved)
-        )
 
     async def precopy(self, attempt: Attempt) -> None:
         """Before the save pauses anything, wait for rollouts that are moving off a lost server."""
@@ -124,15 +103,12 @@ class Controller(Participant):
         if (runs := gym.get("_runs")) is None:
             return {}
         if isinstance(self.rl, RlController):
-            carried = gym.get("carried", ())
-            unsaved = await self.rl.unsaved(runs, after_loss=gym["_losses"], _carried=carried)
+            unsaved = await self.rl.unsaved(runs, after_loss=gym["_losses"])
         # After an abort, the next save includes them. A save with a deadline may be the last one,
         # so it never aborts here.
         may_abort = attempt.answer_timeout_s is None and self._gave_up_waiting != attempt.fence
         if may_abort and gym["_losses"] and isinstance(self.rl, AwaitsRecovery):
             self.rl.check_recovered(runs.keys() - unsaved.keys())
-        if "carried" in gym and isinstance(self.rl, RlController) and not attempt.is_periodic:
-            return unsaved | await _newer_than_their_part(self.rl, gym)
         return unsaved
 
     async def cut(self, attempt: Attempt) -> Facts:
@@ -153,11 +129,8 @@ class Controller(Participant):
             async with attempt.until_seal(attempt.part()) as part:
                 await attempt.in_thread(partial(_write, part, cut.records, {INDEX: index}))
         self._saved = (attempt.fence, seen, attempt.anchor)
-        if "carried" in attempt.facts.get("gym", {}):
-            self._saved = None  # An absent server may have changes that no snapshot has yet.
         facts = {**index, "_settled": list(cut.settled), "_train": list(cut.train)}
         if isinstance(self.rl, RlController):
-            self._saved_mutations = self.rl.barrier.mutations
             facts["_open"] = self.rl.ledger.unfinished().keys()
         return facts | ({"restarts": unsaved} if unsaved else {})
 
@@ -249,18 +222,6 @@ class Controller(Participant):
             "_state": controller_state,
             **references(controller_state.ledger.entries()),
         }
-
-
-async def _newer_than_their_part(rl: RlController, gym: Facts) -> dict[str, str]:
-    """Return the rollouts with turns that began after their server's carried part (L17)."""
-    with_turns = set(map(owner_of, await capture_keys(rl.plane)))
-    reasons = {}
-    for entry in rl.ledger.entries():
-        if entry.server in gym["carried"] and entry.unfinished and not entry.starts_fresh:
-            run = gym["_runs"].get(entry.rollout_id, ("", -1))
-            if entry.rollout_id in with_turns and run is not None and run[1] < entry.lineage:
-                reasons[entry.rollout_id] = NEWER_THAN_PART
-    return reasons
 
 
 @frozen

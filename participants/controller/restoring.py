@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from attrs import evolve, field, frozen
+from attrs import evolve, field, fields, frozen
 
 from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.fsm.tables import ledger as table
@@ -46,6 +46,7 @@ from quiesce.util import strict
 NOT_IN_GYM = "Gym has no part of it"
 RUN_NOT_SAVED = "no snapshot has its earlier run"
 NEWER_THAN_PART = "it began after its unresponsive server was last saved"
+NOT_LOGGED = "the log has no state to continue it from"
 OTHER_RUN = "Gym's part is of another run"
 OTHER_SERVER = "Gym's part is on another server"
 CAPTURE_MISSING = "its token-capture rows are missing"
@@ -73,7 +74,8 @@ class GymPart:
         restarts: The reason for each rollout that Gym left out.
         rows: The keys of the capture rows that each history refers to.
         recover: The continuations whose sessions have to be rebuilt.
-        carried: The servers whose parts are older than the ledger (L17).
+        carried: The servers whose parts are older than the ledger, in a snapshot of 0.4.0.
+        undone: The finished rollouts that continue, because they used shared state that is lost.
     """
 
     continuations: Mapping[str, Mapping[str, Any]] = field(factory=dict)
@@ -82,12 +84,12 @@ class GymPart:
     rows: Mapping[str, Sequence[str]] = field(factory=dict)
     recover: frozenset[str] = field(factory=frozenset, converter=frozenset)
     carried: frozenset[str] = field(factory=frozenset, converter=frozenset)
+    undone: frozenset[str] = field(factory=frozenset, converter=frozenset)
 
     @classmethod
     def read(cls, facts: Mapping[str, Any]) -> GymPart:
         """Build it from the dict that the Gym participant's `restore` returned."""
-        names = ("_continuations", "_finished", "_restarts", "_rows", "_recover", "_carried")
-        return cls(*(facts.get(name, {}) for name in names))
+        return cls(*(facts.get(f"_{each.name}", {}) for each in fields(cls)))
 
     def saved_run(self, rollout_id: str) -> Mapping[str, Any] | None:
         """Describe the rollout's restored result or unfinished run, or return None."""
@@ -117,7 +119,7 @@ def _entry_after_restore(
         # Anything that Gym has belongs to a history that was already discarded and counted.
         return entry.restarted(BEGAN_AFTER, counted=False)
     if name in gym.restarts:
-        is_excused = gym.restarts[name] in (NEWER_THAN_PART, ROW_MISSING)
+        is_excused = gym.restarts[name] in (BEGAN_AFTER, NOT_LOGGED, NEWER_THAN_PART, ROW_MISSING)
         return entry.restarted(gym.restarts[name], counted=not is_excused)
     is_carried = entry.server in gym.carried
     if is_carried and (part is None or part["attempt_index"] < entry.lineage):
@@ -145,6 +147,13 @@ def _restarted_if_damaged(
     if lacks_call or (entry.needs_row and entry.row_key in damaged):
         return entry.restarted(ROWS_DAMAGED, counted=False)
     return None
+
+
+def reopened(entry: LedgerEntry) -> LedgerEntry:
+    """Return a rollout's entry as it was before it finished, unless it has been trained on."""
+    if not entry.needs_row:
+        return entry
+    return evolve(entry, state="dispatched", reason="", row_key="", rows=())
 
 
 def mismatch_reason(entry: LedgerEntry, server: str, attempt_index: int) -> str:
@@ -267,6 +276,7 @@ def resolve(
     claims = dict(saved.queue.claims)
     totals, entries = _align_with_checkpoint(saved, found.anchor_step)
     gym, capture, train = GymPart.read(found.gym), frozenset(capture), frozenset(train)
+    entries = [reopened(entry) if entry.rollout_id in gym.undone else entry for entry in entries]
     if rows_saved:
         entries = _with_unreceived_as_unsent(entries, gym, capture)
     damaged = frozenset(found.data_plane.get("_damaged", ()))

@@ -12,7 +12,6 @@ from typing import Any, Protocol, runtime_checkable
 from attrs import field, frozen
 
 from quiesce.fsm.ports.outcome import Anchor
-from quiesce.fsm.ports.store import Fence
 
 Facts = Mapping[str, Any]
 Records = Mapping[str, Sequence[Any]]
@@ -138,14 +137,6 @@ class Watched(Protocol):
 
     def changes(self) -> object:
         """Return a value that changes when there is something new to save, or None if unknown."""
-
-
-@runtime_checkable
-class WatchesServers(Protocol):
-    """An optional extension of `RlState` that lets the engine skip saves while all wait (S7)."""
-
-    async def servers_are_unchanged(self, saved: Fence) -> bool:
-        """Return whether all servers are known to be as this save found them."""
 
 
 @runtime_checkable

@@ -3,7 +3,7 @@
 A line has three fields, with tabs between them: a head, the row, and the token chunks that no
 earlier line of its rollout has. The last two have the form that the archive gives them.
 
-A job that writes ahead also logs its journals and its ledger, as JSON in place of a row (F14).
+A job also logs its journals, its sessions and its ledger, as JSON in place of a row (F14).
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ from quiesce.util.jsontext import loads
 
 JOURNAL = "journal"  # Each line continues its base, and the key names a run.
 LEDGER = "ledger"  # These lines are not indexed, because only a restore reads them.
+SHARED_STATE = "shared"  # Nor are these, whose key is a rollout that uses shared state, or "".
+EXTERNAL = "external"  # In a journal line's tag, the sandbox states that it keeps from deletion.
 
 _dumps = json.JSONEncoder(separators=(",", ":")).encode
 
@@ -95,9 +97,11 @@ def head_of(line: bytes) -> LineHead:
     return _decode_head(line[: line.index(b"\t")])
 
 
-def json_line(partition: str, key: str, data: bytes, bases: Sequence[str] = ()) -> bytes:
-    """Return a line that has this JSON in place of a row."""
-    head = LineHead(partition, RowSummary(key, "{}", 0, False, ""), list(bases), ())
+def json_line(
+    partition: str, key: str, data: bytes, bases: Sequence[str] = (), tag: Tag | None = None
+) -> bytes:
+    """Return a line that has this JSON in place of a row. The trainer reads only its `tag`."""
+    head = LineHead(partition, RowSummary(key, _dumps(tag or {}), 0, False, ""), list(bases), ())
     return line_of(b"%b\t%b\t" % (msgspec.json.encode(head), data))
 
 

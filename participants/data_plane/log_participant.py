@@ -7,16 +7,21 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import filterfalse
 from operator import attrgetter
-from typing import cast
+from typing import Any, cast
 
 import msgspec
 
 from quiesce.fsm.ports.outcome import Skip, SkipReason, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Pause, Restore
 from quiesce.fsm.ports.store import Fence, RestoredRecords
-from quiesce.participants.data_plane.log_lines import JOURNAL, LineEncoder, head_of, index_name
+from quiesce.participants.data_plane.log_lines import (
+    EXTERNAL,
+    JOURNAL,
+    LineEncoder,
+    head_of,
+    index_name,
+)
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.log_tail import (
     END_FACT,
@@ -31,10 +36,9 @@ from quiesce.participants.data_plane.participant import (
     DataPlanePart,
     Listing,
     incomplete_rollouts,
-    named_rows,
     snapshot_id,
 )
-from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Tag, owner_of
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Tag
 from quiesce.participants.data_plane.records import ChunkReferences, RowBackup, SavedRows
 from quiesce.participants.data_plane.row_index import LoggedRow
 from quiesce.storage.folder.draft import FolderPart
@@ -50,34 +54,44 @@ Index = Mapping[str, Mapping[str, str]]  # each row's line, by partition and key
 class LogPart(DataPlanePart):
     """The participant of a `LogDataPlane`. It needs a `FolderStore` or a `BucketStore`.
 
-    A job that writes ahead saves the fact `tail`. A restore of a snapshot with that or with
-    logged journals also reports `_ledger_changes`, and as `_advanced` the journals that the tail
-    continues (F14).
+    A save reports the fact `tail`. A restore also reports `_ledger_changes`, as `_advanced` the
+    journals that the tail continues, `_shared_state_users` and `_damaged_journals` (F14).
+
+    Attributes:
+        has_tail: Whether a restore continues past the snapshot. If all rollouts may change shared
+            state, they must return to it.
+        is_copied_in_saves: Whether a save also copies rows that the log lacks.
     """
 
+    has_tail = True
+    is_copied_in_saves = False
     plane: LogDataPlane
 
     def __init__(self, plane: LogDataPlane) -> None:
         super().__init__(plane)
         self._encoders = defaultdict[str, LineEncoder](LineEncoder)
         self._suspects_disk = False
+        self._damaged_journals = 0
+        self._tail_keys: Mapping[str, set[str]] = {}  # by partition, in the last restore
         self._last_cut: Fence | None = None
         self._failed_cuts = 0
         self._later_turns: dict[str, int] = {}  # tokens by key, of the turns after the snapshot
         self._replaced: dict[str, list[LoggedRow]] = {}  # the rows that a rollback puts back
-        # Both describe the last part that was completely written, even if its save then failed.
-        self._changed = {partition: set[str]() for partition in PARTITIONS}  # the keys since then
-        self._complete: dict[str, Sequence[str]] = {}  # the rollouts that had all their rows
+        # The keys since the last part that was completely written, even if its save then failed.
+        self._changed = {partition: set[str]() for partition in PARTITIONS}
 
     async def preflight(self, attempt: Attempt) -> None:  # noqa: ARG002
-        """Skip the save if the last one ended before its cut, and the disk is full.
+        """Skip the save if the last one ended before its cut, and the disk is full."""
+        if self._suspects_disk:
+            await self.check_health()
 
-        Turns wait for that disk. Saves would blame their policy server, and never stop the job.
-        """
+    async def check_health(self) -> None:
+        """Raise `Skip` if rows cannot be written. Turns wait for that, so only saves stop a job."""
         writer = self.plane.writer
+        self._suspects_disk = True
         try:
             async with asyncio.timeout(DISK_TIMEOUT_S):
-                if self._suspects_disk and await to_daemon(writer.is_disk_full):
+                if await to_daemon(writer.is_disk_full):
                     raise Skip(SkipReason.NO_ROOM, f"the disk of {writer.folder} is full")
         except TimeoutError:
             raise Skip(SkipReason.NO_ROOM, f"the disk of {writer.folder} hangs") from None
@@ -109,40 +123,25 @@ class LogPart(DataPlanePart):
         journals = list(self.plane.index.ids[JOURNAL].values())
         self.plane.index.take_changes(JOURNAL)
         tail = {END_FACT: msgspec.to_builtins(self.plane.end)}
-        if self.plane.tail is not None:
-            start = self.plane.tail.cut(self.plane.end, self.plane.index.live_bytes)
+        external = self.plane.external_states()
+        start = self.plane.tail.cut(self.plane.end, self.plane.index.live_bytes)
+        if self.has_tail:
             tail[FACT] = msgspec.to_builtins(start)
         for partition, keys in self._changed.items():
             keys.update(self.plane.index.take_changes(partition))
         changed = {partition: dict.fromkeys(keys) for partition, keys in self._changed.items()}
 
         async def write() -> Facts:
-            named = named_rows(attempt)
-            removed = filterfalse(index[CAPTURE].__contains__, changed[CAPTURE])
-            unchecked = self._unchecked(named, removed)
-            incomplete = incomplete_rollouts(attempt, unchecked, index[TRAIN], index[CAPTURE])
+            incomplete_rollouts(attempt, {}, index[TRAIN], index[CAPTURE])
             async with attempt.part() as part:
                 writer = cast("FolderPart", part)
                 await attempt.in_thread(partial(self._write_log, writer, index, changed, segments))
-                if journals:
-                    await attempt.in_thread(partial(_write_journals, writer, journals))
+                await attempt.in_thread(partial(_write_journals, writer, journals, external))
             self._changed = {partition: set() for partition in PARTITIONS}
-            self._complete = {name: keys for name, keys in named.items() if name not in incomplete}
-            return {"restarts": incomplete}
+            return {}
 
         counts = {f"{partition}_rows": len(rows) for partition, rows in index.items()}
         return {**counts, **tail, "half_born": [], **await attempt.after_release(write)}
-
-    def _unchecked(
-        self, named: Mapping[str, Sequence[str]], removed: Iterable[str]
-    ) -> dict[str, Sequence[str]]:
-        """Return the rollouts that may lack a row, because they have lost one or name others."""
-        owners = set(map(owner_of, removed))
-        return {
-            name: keys
-            for name, keys in named.items()
-            if name in owners or self._complete.get(name) != keys
-        }
 
     def _write_log(
         self,
@@ -161,14 +160,13 @@ class LogPart(DataPlanePart):
             self.plane.reader.link_into(part, segment)
 
     async def fence(self, restore: Restore) -> None:
-        self._complete = {}
         with contextlib.suppress(KeyError, msgspec.ValidationError):
             facts = restore.snapshot.facts if restore.snapshot else {}
             end = msgspec.convert(facts[self.name][END_FACT], LogPosition)
             count = partial(turns_after, self.plane.writer.folder, end)
             self._later_turns |= await restore.in_thread(count)  # A second try finds no log.
         start = self._tail_start(restore)
-        needed = start.position.name if start and self.plane.tail else ""
+        needed = start.position.name if start else ""
         await restore.in_thread(partial(self.plane.reader.remove_other_logs, but=needed))
 
     def _tail_start(self, restore: Restore) -> TailStart | None:
@@ -183,18 +181,20 @@ class LogPart(DataPlanePart):
         facts = await self._restore_rows(restore)
         rows = self.plane.index.rows[CAPTURE]
         lost = [tokens for key, tokens in self._later_turns.items() if key not in rows]
-        return {**facts, "_lost_turns": lost}
+        return {**facts, "_lost_turns": lost, "_damaged_journals": self._damaged_journals}
 
     async def _restore_rows(self, restore: Restore) -> Facts:
         """Load the snapshot's rows, and then those of its tail."""
         self._replaced = {JOURNAL: [*self.plane.index.rows[JOURNAL].values()]}
         await self.plane.clear(JOURNAL, self.plane.index.rows[JOURNAL])
+        self._damaged_journals = 0
+        self._tail_keys = {}
         facts = await super().restore(restore)
         start = self._tail_start(restore)
-        if start is None and not self.plane.index.rows[JOURNAL]:
+        if start is None:
             return facts
         # A job that restores while it runs goes back on purpose.
-        if not (start and self.plane.tail) or start.position.name == self.plane.writer.name:
+        if start.position.name == self.plane.writer.name:
             return {**facts, "_ledger_changes": []}
         return {**facts, **await self._load_tail(restore, start, facts.get("_damaged", ()))}
 
@@ -216,6 +216,7 @@ class LogPart(DataPlanePart):
                 yield b"%b %b" % (line_id.encode(), content)
 
         await self.plane.import_lines(lines())
+        self._tail_keys = keys
         listing = await self._list()
         # A line is left out if one that it builds on is damaged.
         lost = (keys[CAPTURE] | keys[TRAIN] | {*damaged}).difference(listing.capture, listing.train)
@@ -226,6 +227,7 @@ class LogPart(DataPlanePart):
             "_damaged": sorted(lost),
             "_ledger_changes": tail.changes,
             "_advanced": sorted(keys[JOURNAL]),
+            "_shared_state_users": sorted(tail.shared_state_users),
         }
 
     async def _load(self, restore: Restore) -> None:
@@ -238,6 +240,7 @@ class LogPart(DataPlanePart):
                 self._encoders.clear()
             return
         self._damaged = await restore.in_thread(saved.report_damage)
+        self._damaged_journals = saved.log.damaged_journals
         folder = cast("SavedFolder", saved.saved)
         for segment in saved.log.segments:
             await restore.in_thread(partial(self.plane.reader.adopt, folder, segment))
@@ -272,7 +275,10 @@ class LogPart(DataPlanePart):
         await self.plane.import_rows(partition, rows, tag, self._encoders)
 
 
-def _write_journals(part: FolderPart, line_ids: Iterable[str]) -> None:
-    write = part.records(index_name(JOURNAL))
-    for line_id in line_ids:
-        write(line_id)
+def _write_journals(part: FolderPart, line_ids: Sequence[str], external: Iterable[Any]) -> None:
+    lists = {index_name(JOURNAL): line_ids, EXTERNAL: [{"state": state} for state in external]}
+    for name, records in lists.items():
+        if records:
+            write = part.records(name)
+            for record in records:
+                write(record)

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import contextvars
 import errno
-import json
 import secrets
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -15,8 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.participants.data_plane.log_lines import (
+    EXTERNAL,
     JOURNAL,
     LEDGER,
+    SHARED_STATE,
     LineEncoder,
     LineHead,
     all_chunks,
@@ -78,7 +79,7 @@ class LogDataPlane:
     Attributes:
         index: The rows. Only the event loop may use it.
         end: The last line that has been indexed.
-        tail: With `writes_ahead`, what a restore needs of the log besides a snapshot (F14).
+        tail: What a restore needs of the log besides a snapshot (F14).
         root_key: The key of a signed root. Lines that it has not signed are ignored (F14.10).
     """
 
@@ -87,7 +88,6 @@ class LogDataPlane:
         root: Path,
         segment_bytes: int = SEGMENT_BYTES,
         *,
-        writes_ahead: bool = False,
         root_key: bytes | None = None,
     ) -> None:
         self.root_key = root_key
@@ -97,9 +97,7 @@ class LogDataPlane:
         self.reader = LogReader(self.writer)
         self.index = RowIndex()
         self.end = LogPosition(self.writer.name)
-        self.tail = LiveTail() if writes_ahead else None
-        # A journal can run code, so a job that logs none must not pick one up from a stranger.
-        self._unindexed = (LEDGER,) if writes_ahead else (LEDGER, JOURNAL)
+        self.tail = LiveTail()
         self._arrived = deque[tuple[str, LineHead, Place]]()
         self._sink_factory = partial(_open_sink, self.writer)
         self._sink = _open_sink(self.writer)
@@ -109,9 +107,11 @@ class LogDataPlane:
 
     async def close(self) -> None:
         """Delete the log, unless its tail is needed. If the disk hangs, the next start does."""
+        with contextlib.suppress(OSError):
+            await asyncio.wait_for(self.catch_up(), CLOSE_TIMEOUT_S)
         if self._compacting is not None:
             self._compacting.cancel()
-        close = partial(self.reader.close, deletes=self.tail is None or self.tail.is_saved)
+        close = partial(self.reader.close, deletes=self.tail.is_saved and not self.tail.has_rows)
         with contextlib.suppress(OSError):
             await asyncio.wait_for(to_daemon(close), CLOSE_TIMEOUT_S)
 
@@ -120,10 +120,9 @@ class LogDataPlane:
         await self._follow(())
         while self._arrived:
             line_id, head, place = self._arrived.popleft()
-            if head.partition not in self._unindexed:
+            if head.partition not in (LEDGER, SHARED_STATE):
                 self.index.add_line(line_id, head, place)
-            if self.tail is not None:
-                self.tail.note_line(place)
+            self.tail.note_line(head, place)
             if not self._arrived:
                 self.end = LogPosition.of(self.writer.name, line_id, place)
         if (newest := self.reader.newest) and newest.file.path != self._compacted_before:
@@ -216,6 +215,11 @@ class LogDataPlane:
 
         return await to_daemon(read)
 
+    def external_states(self) -> list[Any]:
+        """Return the sandbox states outside the log that its live save points refer to."""
+        rows = self.index.rows[JOURNAL].values()
+        return [state for row in rows for state in row.tag.get(EXTERNAL, ())]
+
     async def append(self, lines: Sequence[bytes]) -> None:
         """Return once these results of `line_of` are durable."""
         await self._sink.append(lines)
@@ -292,10 +296,7 @@ class LogDataPlane:
 
     async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
         await self.catch_up()
-        return {
-            key: {} if (tag := row.summary.tag) == "{}" else json.loads(tag)
-            for key, row in self.index.rows[partition].items()
-        }
+        return {key: row.tag for key, row in self.index.rows[partition].items()}
 
     async def half_born(self, partition: str) -> list[str]:  # noqa: ARG002
         return []

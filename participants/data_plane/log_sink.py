@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from quiesce.participants.data_plane.log_lines import LineEncoder
 from quiesce.participants.data_plane.packed import PackedRow
-from quiesce.participants.data_plane.plane import CAPTURE, Row
+from quiesce.participants.data_plane.plane import CAPTURE, CaptureSink, Row
 from quiesce.storage.disk.appender import LineAppender, Write
 
 
 class LogSink(LineAppender[bytes]):
-    """A `CaptureSink` that appends to the row log."""
+    """A `CaptureSink` that appends to the row log.
+
+    Attributes:
+        queue: The job's TransferQueue, to which a policy server copies each row, if it has one.
+    """
+
+    queue: CaptureSink | None = None
 
     def __init__(self, write: Write[bytes]) -> None:
         super().__init__(write, "the job's row log")

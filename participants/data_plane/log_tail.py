@@ -1,4 +1,4 @@
-"""The tail of a row log: what a job that writes ahead has logged since its last snapshot (F14).
+"""The tail of a row log: what a job has logged since its last snapshot (F14).
 
 Every line is durable before anyone acts on it. So each prefix of the tail is a state that the job
 has passed through, and a restore may stop anywhere.
@@ -16,8 +16,15 @@ from typing import Any
 
 import msgspec
 
-from quiesce.participants.data_plane.log_lines import LEDGER, head_of, json_line, parse_line
-from quiesce.participants.data_plane.plane import CAPTURE
+from quiesce.participants.data_plane.log_lines import (
+    LEDGER,
+    SHARED_STATE,
+    LineHead,
+    head_of,
+    json_line,
+    parse_line,
+)
+from quiesce.participants.data_plane.plane import CAPTURE, owner_of
 from quiesce.storage.journal.journal import SHARED
 from quiesce.storage.parts.shared_log import (
     SEGMENT_BYTES,
@@ -65,28 +72,33 @@ class LiveTail:
     Attributes:
         cut_change: The number of the ledger change that the save in progress has.
         is_saved: Whether the last save has succeeded, so that a stop may delete the log.
-        outgrown: Set once the tail is so large that a snapshot should free its space.
+        has_rows: Whether a server has logged something since the last cut.
+        needs_snapshot: Set once the tail is so large that a snapshot should free its space, or
+            while it may not continue the newest snapshot.
     """
 
     def __init__(self) -> None:
         self.cut_change = 0
         self.is_saved = True
-        self.outgrown = asyncio.Event()
+        self.has_rows = False
+        self.needs_snapshot = asyncio.Event()
         self._room_bytes = SEGMENT_BYTES
         self._segments: list[LogSegment] = []
         self._segments_before_cut = 0
 
-    def note_line(self, place: Place) -> None:
+    def note_line(self, head: LineHead, place: Place) -> None:
+        self.has_rows |= head.partition != LEDGER
         if place.segment not in self._segments[-1:]:
             self._segments.append(place.segment)
         self._room_bytes -= place.size_bytes
         if self._room_bytes < 0:
-            self.outgrown.set()
+            self.needs_snapshot.set()
 
     def cut(self, end: LogPosition, live_bytes: int) -> TailStart:
         """Return where the tail of a snapshot that is cut now begins."""
         self._room_bytes = max(SEGMENT_BYTES, live_bytes)
-        self.outgrown.clear()
+        self.needs_snapshot.clear()
+        self.has_rows = False
         self._segments_before_cut = max(0, len(self._segments) - 1)
         return TailStart(end, self.cut_change)
 
@@ -101,9 +113,11 @@ class SavedTail:
 
     It ends before the first change that belongs to a later checkpoint. It is empty if the job has
     since published another snapshot or restored one, because somebody then went back on purpose.
+    Only the snapshot has shared state, so a rollout's lines end where it first uses that (F14.12).
 
     Attributes:
         changes: The `records` of the ledger's changes since the snapshot, in order.
+        shared_state_users: The rollouts whose lines end early.
     """
 
     def __init__(
@@ -117,12 +131,18 @@ class SavedTail:
         self._read = partial(lines_after, folder, start.position, root_key)
         self._count = 0
         self.changes: list[Any] = []
+        self.shared_state_users = set[str]()
         has_ended = False
         for _, content in self._read():
-            change = _change_in(content)
+            head = head_of(content)
+            if head.partition == SHARED_STATE and not has_ended:
+                has_ended = not head.summary.key
+                self.shared_state_users.add(head.summary.key)
+            change = _change_in(content) if head.partition == LEDGER else None
             if change and (change.published > start.change or change.incarnation > incarnation):
                 self._count = 0
                 self.changes = []
+                self.shared_state_users = set()
                 return
             # The snapshot has the earlier changes, and a line may have been written twice.
             if change is not None and change.number > start.change + len(self.changes):
@@ -134,8 +154,13 @@ class SavedTail:
 
     def lines(self) -> Iterator[tuple[str, bytes]]:
         """Yield the id and content of each line of a row or a journal, in order."""
-        lines = islice(self._read(), self._count)
-        return (line for line in lines if head_of(line[1]).partition != LEDGER)
+        ended = set[str]()
+        for line_id, content in islice(self._read(), self._count):
+            head = head_of(content)
+            if head.partition == SHARED_STATE:
+                ended.add(head.summary.key)
+            elif head.partition != LEDGER and _rollout_of(head.summary.key) not in ended:
+                yield line_id, content
 
 
 def turns_after(folder: Path, position: LogPosition) -> dict[str, int]:
@@ -149,7 +174,10 @@ def turns_after(folder: Path, position: LogPosition) -> dict[str, int]:
     return turns
 
 
-def _change_in(content: bytes) -> LedgerChange | None:
-    if head_of(content).partition != LEDGER:
-        return None
+def _change_in(content: bytes) -> LedgerChange:
     return msgspec.json.decode(parse_line(content).row, type=LedgerChange)
+
+
+def _rollout_of(key: str) -> str:
+    """Return the rollout of any line. Its key is that rollout's id, or begins with a run's."""
+    return owner_of(f"{key.partition('/')[0]}/line")

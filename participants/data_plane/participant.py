@@ -12,8 +12,16 @@ from attrs import field, frozen
 
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
-from quiesce.fsm.ports.store import Fence, Location, PartWriter, RestoredRecords, SavedPart
+from quiesce.fsm.ports.store import (
+    Fence,
+    Location,
+    PartWriter,
+    RestoredRecords,
+    SavedPart,
+    SavedSnapshot,
+)
 from quiesce.participants.data_plane.encoding import encode_chunk
+from quiesce.participants.data_plane.log_lines import index_name
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.packed import (
     PackedPlane,
@@ -211,17 +219,19 @@ class DataPlanePart(Participant):
         listing = await self._list()
         self._note_restored(restore, locations, listing)
         if restore.snapshot is not None:
-            expected = restore.snapshot.facts.get(self.name, {})
-            counts = listing.counts()
-            for partition, keys in self._damaged.items():
-                counts[f"{partition}_rows"] += len(keys)
-            check_counts(restore.snapshot.id, expected, counts)
+            self._check_counts(restore.snapshot, listing)
         return {
             **listing.counts(),
             "_train": dict(listing.train),
             "_capture": list(listing.capture),
             **_damage_facts(self._damaged),
         }
+
+    def _check_counts(self, snapshot: SavedSnapshot, loaded: Listing) -> None:
+        counts = loaded.counts()
+        for partition, keys in self._damaged.items():
+            counts[f"{partition}_rows"] += len(keys)
+        check_counts(snapshot.id, snapshot.facts.get(self.name, {}), counts)
 
     async def take_over(self, restore: Restore) -> None:
         """Adopt the rows that another process restored, so that a rollback here deletes them."""
@@ -274,7 +284,11 @@ class DataPlanePart(Participant):
         damaged = rows.damaged()
         train, capture = ([*rows.keys(name), *damaged.get(name, ())] for name in PARTITIONS)
         counts = {"train_rows": len(train), "capture_rows": len(capture)}
-        return counts | {"_has": has_rows(train, capture)} | _damage_facts(damaged)
+        facts = counts | {"_has": has_rows(train, capture)} | _damage_facts(damaged)
+        if rows.has(index_name(TRAIN)):
+            facts["_journals"] = {line.summary.key for line in rows.log.journals}
+            facts["_damaged_journals"] = rows.log.damaged_journals
+        return facts
 
     # -- how rows are saved --------------------------------------------------------------------
 

@@ -105,7 +105,7 @@ class SavedRows:
         """Return `damaged()`, and warn of any damage, even if it has hit no row."""
         if damaged := self.damaged():
             files = [segment.file.path for segment in self.log.segments if segment.is_damaged]
-            if (count := sum(map(len, damaged.values()))) or files:
+            if (count := sum(map(len, damaged.values())) + self.log.damaged_journals) or files:
                 _log.warning(
                     "%s is damaged in %s, which costs %d of its rows. Any rollout that needs one "
                     "starts over, and all other rows are verified. Check the disk.",

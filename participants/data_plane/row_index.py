@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
+from typing import Any
 
 from attrs import define, field
 
@@ -32,6 +34,10 @@ class LoggedRow:
     sources: tuple[LoggedRow, ...] = field(repr=False)
     place: Place | None
     uses: int = 0
+
+    @property
+    def tag(self) -> dict[str, Any]:
+        return {} if self.summary.tag == "{}" else json.loads(self.summary.tag)
 
 
 class RowsDamaged(KeyError):

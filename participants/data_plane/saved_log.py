@@ -44,7 +44,8 @@ class SavedRowLog:
     Attributes:
         index: Each intact row and the location of its record, by partition and key.
         damaged: The keys of the other rows, by partition.
-        journals: The last line of each intact journal that was written ahead (F14).
+        journals: The last line of each intact journal or session (F14).
+        damaged_journals: How many others there were.
     """
 
     def __init__(self, saved: SavedFolder) -> None:
@@ -67,8 +68,9 @@ class SavedRowLog:
                     rows[key] = row, location
         name = index_name(JOURNAL)
         line_ids = saved.records(name) if has_records(saved, name) else ()
-        last_lines = (self._resolve(msgspec.convert(line_id, str)) for line_id in line_ids)
+        last_lines = [self._resolve(msgspec.convert(line_id, str)) for line_id in line_ids]
         self.journals = list(filter(None, last_lines))
+        self.damaged_journals = len(last_lines) - len(self.journals)
 
     def _on_line(self, line_id: str, content: bytes, place: Place) -> None:
         # The head is parsed only if the signed index leads to it.

@@ -12,7 +12,6 @@ import contextlib
 import math
 from collections.abc import (
     AsyncIterator,
-    Awaitable,
     Callable,
     Coroutine,
     Iterable,
@@ -20,8 +19,6 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from functools import partial
-from pathlib import Path
 from typing import Any
 
 from attrs import asdict, evolve
@@ -39,7 +36,6 @@ from quiesce.fsm.tables import hold
 from quiesce.participants.data_plane.participant import CAPTURE_ROW
 from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.actor import GymCoordinator
-from quiesce.participants.gym.client.attendance import Occasion
 from quiesce.participants.gym.client.client import (
     Timing,
     gather_all,
@@ -49,10 +45,9 @@ from quiesce.participants.gym.client.client import (
 from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.protocol import merge, placement, weights, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
-from quiesce.participants.gym.protocol.recovery import Outlook, Recall
+from quiesce.participants.gym.protocol.recovery import Recall
 from quiesce.participants.gym.shutdowns import ServerShutdowns
-from quiesce.participants.gym.versions import VersionHistory, WeightsLog, has_log_tail
-from quiesce.storage.parts.part import carry_files
+from quiesce.participants.gym.versions import VersionHistory, WeightsLog
 from quiesce.util.logs import logger
 
 log = logger("quiesce.gym")
@@ -102,8 +97,7 @@ class Gym(Participant):
         self._weights = WeightsLog()
         self._updating: Fence | None = None  # the pause whose block has been allowed to run
         self._cache_problems: set[str] = set()  # the problems that the last update reported
-        self._root: Path | None = None  # known from a restore, if saves may carry parts (L17)
-        self._previous: str | None = None  # the snapshot to carry parts from, or "" at the start
+        self._waits_for_calls = True  # `Config.drain`, as a restore has shown it
         self._shares_state = False
         self._merger = merge.CommitMerger()
 
@@ -120,30 +114,14 @@ class Gym(Participant):
         self._shares_state = any(server.isolation == "shared" for server in found.values())
         return topology.restore_requirements(found)
 
-    @property
-    def _carries(self) -> bool:
-        """Whether a save may carry parts. Shared state cannot be rewound to fit an older one."""
-        offered = all(hasattr(actor, "_allow_absence") for actor in self._actors.values())
-        has_source = self._root is not None and self._previous is not None
-        return offered and has_source and not self._shares_state
-
     async def _allow_absence(self, attempt: Attempt) -> None:
-        """Let this save or pause continue without servers that are blocked, if it can (L17)."""
-        if not self._carries:
-            return
-        occasion: Occasion = "periodic" if attempt.is_periodic else "requested"
-        if isinstance(attempt, Pause):
-            occasion = "pause"
-        elif attempt.answer_timeout_s is not None:
-            occasion = "deadline"
-        limit_s = attempt.answer_timeout_s or attempt.lease_s / 4
-        await self._call_actors(lambda at: at._allow_absence(attempt.fence, occasion, limit_s))
+        """Let a pause continue without blocked servers, unless it must wait for calls (L17)."""
+        if isinstance(attempt, Pause) and not (self._waits_for_calls or self._shares_state):
+            await self._call_actors(
+                lambda actor: actor._allow_absence(attempt.fence), offers="_allow_absence"
+            )
 
     # -- save ----------------------------------------------------------------------------------
-
-    async def preflight(self, attempt: Attempt) -> None:
-        """Find out whether the servers that were blocked recently can take part in this save."""
-        await self._allow_absence(attempt)
 
     async def precopy(self, attempt: Attempt) -> None:
         """Have the servers write their changed state before a save pauses them.
@@ -156,7 +134,7 @@ class Gym(Participant):
 
     async def _precopy_round(self, attempt: Attempt) -> float:
         """Run one round of the precopy, and return how many seconds it took."""
-        left_s, message = attempt.remaining_s(), wire.Precopy(**_control(attempt))
+        left_s, message = attempt.remaining_s(), wire.Precopy(**control_fields(attempt))
         await self._call_and_merge(attempt, lambda actor: actor.precopy(message))
         return left_s - attempt.remaining_s()
 
@@ -165,7 +143,7 @@ class Gym(Participant):
         self._phases, self._saving = CLOSED, attempt.fence
         await self._allow_absence(attempt)
         message = wire.Prepare(
-            **_control(attempt),
+            **control_fields(attempt),
             lease_s=attempt.lease_s,
             drain=attempt.drain,
             straggler=attempt.straggler,
@@ -181,7 +159,7 @@ class Gym(Participant):
             attempt, lambda actor: actor.prepare_checkpoint(message, **for_policies)
         )
         if _generations(attempt) != "finish":
-            control = wire.Control(**_control(attempt))
+            control = wire.Control(**control_fields(attempt))
             await gather_or_cancel(
                 {name: at.stop_clocks(control) for name, at in self._actors.items()}
             )
@@ -192,7 +170,7 @@ class Gym(Participant):
         If `attempt` is a pause for a weight update, also announce the update, and suspend the
         generations in flight if the pause asks for that.
         """
-        message = wire.Drain(**_control(attempt))
+        message = wire.Drain(**control_fields(attempt))
         if isinstance(attempt, Pause):  # every server is closed by now
             self._weights.frozen |= attempt.generations == "freeze"
             await self._announce(attempt, paused=True)
@@ -202,7 +180,7 @@ class Gym(Participant):
             await self._before_update(attempt, reports)
         # Freeze the models only after the drain, because a tool may need one to finish its turn
         # (H7).
-        control = wire.Control(**_control(attempt))
+        control = wire.Control(**control_fields(attempt))
         if _generations(attempt) == "freeze":
             await self._call_and_merge(attempt, lambda actor: actor.freeze_models(control))
         elif _generations(attempt) == "abort":
@@ -211,7 +189,7 @@ class Gym(Participant):
 
     async def commit(self, attempt: Attempt) -> Facts:
         """Have each server write its state, and return the merged summary for the manifest."""
-        message = wire.Commit(**_control(attempt), folder=attempt.folder)
+        message = wire.Commit(**control_fields(attempt), folder=attempt.folder)
         outlooks = await self._call_actors(lambda actor: actor.outlook(), offers="outlook")
         offered = all(hasattr(actor, "sync_checkpoint") for actor in self._actors.values())
         if attempt.releases_at_cut and offered:
@@ -226,44 +204,14 @@ class Gym(Participant):
         self._phases, self._files = frozenset({hold.COMMITTED}), ()
         with _refusing_foreign_files():
             self._note_files(attempt, reports)
-        if files := [file for name in merge.carried(reports) for file in reports[name].files]:
-            await attempt.after_release(partial(self._carry, attempt, files))
-        return {**await self._merge(attempt, reports, outlooks), **self._versions.facts()}
-
-    async def _carry(self, attempt: Attempt, files: Sequence[FileEntry]) -> Facts:
-        """Add these files of the previous snapshot to the new one."""
-        previous = self._previous
-        assert previous is not None
-        assert self._root is not None
-        try:
-            await self._fetch_saved(previous, files)
-            await attempt.in_thread(
-                partial(carry_files, self._root, previous, attempt.folder, files)
-            )
-        except SnapshotRejected as error:
-            self._previous = None
-            raise Refused(
-                wire.IO_ERROR,
-                f"Could not carry {error.what} forward from {previous} ({error.why}). "
-                "The next save waits for all servers.",
-            ) from error
-        return {}
-
-    async def _fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
-        """Bring these files of a snapshot into the trainer's root. A shared one has them."""
-
-    async def _merge(
-        self, _: Attempt, reports: merge.Reports, outlooks: Sequence[Outlook], /
-    ) -> Facts:
-        """Check the servers' reports against each other, and return the facts of the save."""
-        with _refusing_foreign_files():
-            return await offload_if_long(reports, lambda: self._merger.facts(reports, outlooks))
+            facts = await offload_if_long(reports, lambda: self._merger.facts(reports, outlooks))
+        return {**facts, **self._versions.facts()}
 
     @contextlib.asynccontextmanager
     async def _syncing(self, attempt: Attempt) -> AsyncIterator[None]:
         """After the block, wait until the servers have fsynced their files, and register those."""
         yield
-        message = wire.Control(**_control(attempt))
+        message = wire.Control(**control_fields(attempt))
         reports = await self._call_and_merge(attempt, lambda actor: actor.sync_checkpoint(message))
         with _refusing_foreign_files():
             self._note_files(attempt, reports)
@@ -279,16 +227,14 @@ class Gym(Participant):
         """Tell the coordinators to recover lost servers from the new snapshot from now on."""
         incarnation = attempt.fence.incarnation
         newest = Recall(incarnation=incarnation, snapshot=attempt.snapshot_id, files=self._files)
-        self._previous = None  # If the call fails, it is unknown which parts the actors remember.
         await self._call_actors(lambda actor: actor.remember(newest), offers="remember")
-        self._previous = newest.snapshot
 
     # -- pause ---------------------------------------------------------------------------------
 
     async def new_weights(self, pause: Pause) -> None:
         """Have the servers label tokens with the new policy version, and reset prefix caches."""
         assert pause.policy_version is not None, "the engine calls this with one"
-        message = weights.NewWeights(**_control(pause), policy_version=pause.policy_version)
+        message = weights.NewWeights(**control_fields(pause), policy_version=pause.policy_version)
         self._versions = self._versions.with_version(pause.policy_version, pause.anchor)
         await self._announce(pause, paused=True)
         actors = self._actors.items()
@@ -302,7 +248,7 @@ class Gym(Participant):
         is read from `drained`, the reports that the servers sent once they had paused.
         """
         tools_work = any(report.runs_in_tools for report in drained.values())
-        message = weights.BeforeUpdate(**_control(pause), wait_for_tools=tools_work)
+        message = weights.BeforeUpdate(**control_fields(pause), wait_for_tools=tools_work)
         async with self._watching(pause):
             await self._call_actors(
                 lambda actor: actor.before_update(message), offers="before_update"
@@ -379,7 +325,7 @@ class Gym(Participant):
             await self._check_roots(restore)
         self._phases = FENCED
         message = wire.FenceOff(
-            **_control(restore), lease_s=restore.lease_s, take_over=restore.allow_foreign
+            **control_fields(restore), lease_s=restore.lease_s, take_over=restore.allow_foreign
         )
         async with _in_background(self._renew_forever(restore)):
             await self._call_and_merge(restore, lambda actor: actor.fence(message))
@@ -433,13 +379,16 @@ class Gym(Participant):
             facts = await offload_if_long(
                 reports, lambda: merge.restore_facts(reports, saved_facts)
             )
-            rollbacks = self._restored_versions(restore).rollbacks
-            return facts | ({"_rollbacks": list(map(list, rollbacks))} if rollbacks else {})
+            return facts | self._rollback_facts(restore)
         except ValueError as error:
             raise SnapshotRejected(snapshot.id, self.name, str(error)) from error
 
     def _restored_versions(self, restore: Restore) -> VersionHistory:
         return VersionHistory.restored(restore)
+
+    def _rollback_facts(self, restore: Restore) -> dict[str, Any]:
+        rollbacks = self._restored_versions(restore).rollbacks
+        return {"_rollbacks": list(map(list, rollbacks))} if rollbacks else {}
 
     def _check_owned(
         self, files: tuple[FileEntry, ...], reports: Iterable[str], snapshot: str
@@ -476,14 +425,14 @@ class Gym(Participant):
         own = restore.facts.get(self.name, {}).get("_restarts", {})
         leftovers = tuple(sorted({*join, *own}))
         if leftovers:
-            message = wire.Discard(**_control(restore), rollouts=leftovers)
+            message = wire.Discard(**control_fields(restore), rollouts=leftovers)
             await self._call_and_merge(restore, lambda actor: actor.discard_continuations(message))
 
     async def rollback(self, restore: Restore) -> None:
         """Undo a failed restore: have the servers drop the state that they loaded, and resume."""
         if restore.fence == self._refused:
             return  # Sending the fence would lock out the trainer that owns these servers.
-        message = wire.Release(**_control(restore))
+        message = wire.Release(**control_fields(restore))
         await self._release(restore, lambda actor: actor.rollback(message))
 
     async def _stage(
@@ -495,7 +444,7 @@ class Gym(Participant):
     ) -> dict[str, wire.Report]:
         """Have the servers load these files without activating them. Return their reports."""
         message = wire.Stage(
-            **_control(restore),
+            **control_fields(restore),
             snapshot=snapshot,
             files=files,
             without=tuple(saved_facts.restarts),
@@ -516,17 +465,11 @@ class Gym(Participant):
     # -- lost servers --------------------------------------------------------------------------
 
     async def leave_out_silent(self, timeout_s: float) -> Sequence[str]:
-        """Name the servers that do not respond in time. They are carried or declared lost."""
+        """Name the servers that do not respond in time. They are declared lost."""
         found = list[Sequence[str]]()
-        carried = list[str]()
 
         async def check(limit_s: float) -> None:
             """Declare unresponsive replicas lost, then check that the other servers respond."""
-            if self._carries:
-                for blocked, lost in await self._call_actors(lambda at: at._find_silent(limit_s)):
-                    carried.extend(blocked)
-                    found.append(lost)
-                return
             found.extend(await self._call_actors(lambda actor: actor.look(limit_s), offers="look"))
             # This raises Unavailable for an unreachable server that no replica can replace (S16).
             await self._call_actors(lambda actor: actor.discover_checkpoint_capabilities(limit_s))
@@ -539,7 +482,7 @@ class Gym(Participant):
             with contextlib.suppress(TimeoutError):  # The affected rollouts request it too.
                 async with asyncio.timeout(timeout_s / 2):
                     await self._call_actors(lambda actor: actor.recover(), offers="recover")
-        return [name for names in found for name in names] + carried
+        return [name for names in found for name in names]
 
     async def check_stand_ins(self, names: Sequence[str], timeout_s: float) -> None:
         """Check that other replicas can take the rollouts of these servers now.
@@ -610,7 +553,7 @@ class Gym(Participant):
             timeout_s=attempt.lease_s / 3,
             lease_s=attempt.lease_s,
         )
-        if isinstance(attempt, Pause):
+        if self._tolerates_losses(attempt):
             reports = await self._renew_all(message)
         else:
             reports = await self._call_and_merge(attempt, lambda actor: actor.renew(message))
@@ -618,9 +561,12 @@ class Gym(Participant):
         if problems := merge.hold_problems(reports, attempt.fence, phases):
             raise Refused("hold_lost", merge.join_names(problems))
 
+    def _tolerates_losses(self, attempt: Attempt | Restore) -> bool:
+        return isinstance(attempt, Pause)
+
     async def resume(self, attempt: Attempt | Restore) -> None:
         """Let the paused servers accept work again. After a restore, activate the loaded state."""
-        message = wire.Release(**_control(attempt), activate=isinstance(attempt, Restore))
+        message = wire.Release(**control_fields(attempt), activate=isinstance(attempt, Restore))
         if isinstance(attempt, Restore):
             await self._call_actors(
                 lambda at: at.if_diverged(attempt.if_diverged), offers="if_diverged"
@@ -635,19 +581,20 @@ class Gym(Participant):
         if self._weights.frozen:
             await self._confirm_unfrozen(attempt)
         if isinstance(attempt, Restore):
-            newest = Recall(incarnation=attempt.fence.incarnation)
-            if attempt.snapshot is not None:
-                newest = evolve(newest, snapshot=attempt.snapshot.id, files=attempt.saved().files())
-            unsettled = bool(attempt.facts.get(self.name, {}).get("_recover"))
-            unsettled |= has_log_tail(attempt)
-            self._root = attempt.root if attempt.drain == "none" else None
-            self._previous = newest.snapshot
-            await self._call_actors(
-                lambda actor: actor.remember(newest, restored=True, unsettled=unsettled),
-                offers="remember",
-            )
+            self._waits_for_calls = attempt.drain == "calls"
+            await self._remember_restored(attempt)
         elif not isinstance(attempt, Pause):
             await self._report_wait(attempt)
+
+    async def _remember_restored(self, restore: Restore) -> None:
+        newest = Recall(incarnation=restore.fence.incarnation)
+        if restore.snapshot is not None:
+            newest = evolve(newest, snapshot=restore.snapshot.id, files=restore.saved().files())
+        unsettled = bool(restore.facts.get(self.name, {}).get("_recover"))
+        await self._call_actors(
+            lambda actor: actor.remember(newest, restored=True, unsettled=unsettled),
+            offers="remember",
+        )
 
     def _check_restored_version(self) -> None:
         self._versions.warn_if_unknown()
@@ -777,41 +724,6 @@ class Gym(Participant):
             raise NotReleased(frozenset[str]().union(*silent), detail)
 
 
-class JobGym(Gym):
-    """The Gym participant of a `Job`.
-
-    Args:
-        fetch_saved: Copies files of a published snapshot to the trainer, if the root is not shared.
-        loaded_step: The step of the checkpoint that the trainer has loaded, if it has said so.
-    """
-
-    def __init__(
-        self,
-        coordinator: GymCoordinator,
-        fetch_saved: Callable[[str, Sequence[FileEntry]], Awaitable[None]] | None = None,
-        loaded_step: int | None = None,
-    ) -> None:
-        super().__init__([coordinator])
-        self._fetch = fetch_saved
-        self._loaded_step = loaded_step
-
-    def _restored_versions(self, restore: Restore) -> VersionHistory:
-        anchor = restore.snapshot and restore.snapshot.anchor
-        step = max(self._loaded_step or 0, anchor.step) if anchor else None
-        return VersionHistory.restored(restore, step)
-
-    def before_rollouts(self) -> None:
-        """Warn if the version of the weights is still unknown."""
-        super()._check_restored_version()
-
-    def _check_restored_version(self) -> None:
-        """Leave this to `before_rollouts`, as a job restores before the weights are loaded."""
-
-    async def _fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
-        if self._fetch is not None:
-            await self._fetch(snapshot, files)
-
-
 @contextlib.asynccontextmanager
 async def _in_background(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
     """Run `work` in the background, and cancel it when the block ends."""
@@ -841,7 +753,7 @@ def _generations(attempt: Attempt) -> str:
     return attempt.generations if isinstance(attempt, Pause) else "finish"
 
 
-def _control(attempt: Attempt | Restore) -> dict[str, Any]:
+def control_fields(attempt: Attempt | Restore) -> dict[str, Any]:
     """Return the fields that every control message of this save, pause or restore carries.
 
     The timeout is slightly shorter than the time that `attempt` has left. A server that times out

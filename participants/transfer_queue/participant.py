@@ -71,6 +71,10 @@ class _OnTransferQueue(DataPlanePart):
 
         Otherwise all participants would stay paused until the save times out.
         """
+        await self.check_health()
+
+    async def check_health(self) -> None:
+        """Raise `Skip` if a TransferQueue process is dead."""
         if dead := await self.plane.gone():
             raise Skip(SkipReason.DATA_PLANE, _describe_dead_processes(dead))
 

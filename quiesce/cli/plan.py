@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Iterator, Mapping
 from typing import get_args
 
@@ -102,11 +103,9 @@ def execute(args: argparse.Namespace) -> int:
 
 def _describe_job(args: argparse.Namespace, job: Workload) -> int:
     """Print what crashes cost a `Job`, which chooses its own interval."""
-    from quiesce.jobs.lifecycle.engine import RARE_SAVE_S
-
     cheap_s = planning.mean_pause_delay_s(job) / DEFAULTS.max_lost_share - job.pause_s
     interval_s = min(max(1.0, cheap_s), DEFAULTS.max_backoff_s)
-    logged = planning.turns_are_kept(job, max(interval_s, RARE_SAVE_S), has_log=True)
+    logged = planning.turns_are_kept(job, math.inf, has_log=True)
     strategies = _without_quiesce(job) | {
         "Job, with its log": logged,
         f"Job, saving every {interval_s:.0f} s": planning.turns_are_kept(job, interval_s),
@@ -121,7 +120,7 @@ def _describe_job(args: argparse.Namespace, job: Workload) -> int:
         _assumption(args, job),
         "",
         *_table(strategies, args.gpus),
-        "note: the last row is for a job that cannot use its log, or restarts from a bucket",
+        "note: the last row is for a job with shared state, whose rollouts return to its snapshot",
         *_notes(args, job, strategies),
     ]
     print_result(args, facts, lines)

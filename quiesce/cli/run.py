@@ -174,7 +174,7 @@ def _drill(
         raise Failed("A drill runs on this machine. Leave out --ray.", USAGE)
     count = min(DRILL_TASKS, args.concurrency or DRILL_TASKS)
     chosen = selection.first(count).read(tasks)
-    specs = settings.specs(args.workers, may_use_log=True)
+    specs = settings.specs(args.workers)
 
     async def play() -> DrillReport:
         main = asyncio.current_task()

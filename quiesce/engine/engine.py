@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager
+from typing import Any, Literal
 
 from attrs import evolve
 
@@ -102,9 +103,7 @@ class Engine(SnapshotEngine):
         self._timer_runs = True
         try:
             async with asyncio.TaskGroup() as group:
-                timers = [group.create_task(self._save_periodically())]
-                if self.config.snapshot_attempt_interval_s is not None:
-                    timers.append(group.create_task(self._overdue.watch()))
+                timers = list(map(group.create_task, self._timers()))
                 try:
                     yield
                 finally:
@@ -260,38 +259,25 @@ class Engine(SnapshotEngine):
         if self.config.snapshot_attempt_interval_s is None:
             log.warning("%s", self._saves_off_warning)
 
-    async def _save_periodically(self) -> None:
+    def _timers(self) -> list[Coroutine[Any, Any, None]]:
+        if (interval_s := self.config.snapshot_attempt_interval_s) is None:
+            return []
+        return [self._save_periodically(interval_s), self._overdue.watch()]
+
+    async def _save_periodically(self, configured: float | Literal["auto"]) -> None:
         """Save at the configured interval until cancelled."""
-        configured = self.config.snapshot_attempt_interval_s
-        if configured is None:
-            return
         self._timer_task = asyncio.current_task()
         auto = AutoInterval(self.config, now_s())
-        outcome = None
         try:
             while True:
-                floor_s = await self._min_interval_s(outcome) if configured == "auto" else 0.0
-                interval_s = max(auto.interval_s, floor_s) if configured == "auto" else configured
-                self._watch.min_interval_s = floor_s
+                interval_s = auto.interval_s if configured == "auto" else configured
                 self._watch.set_interval(interval_s)
-                if configured == "auto":
-                    await self._wait_for_next_save(interval_s, outcome)
-                else:
-                    await asyncio.sleep(interval_s)
+                await asyncio.sleep(interval_s)
                 outcome = await self._save_when_due()
                 self._failures.check()
-                if configured == "auto":
-                    auto.update(outcome, now_s())
+                auto.update(outcome, now_s())
         finally:
             self._watch.set_interval(None)
-
-    async def _min_interval_s(self, _last: SaveOutcome | None, /) -> float:
-        """Return the shortest time that "auto" waits after this outcome of a periodic save."""
-        return 0.0
-
-    async def _wait_for_next_save(self, interval_s: float, _last: SaveOutcome | None, /) -> None:
-        """Wait for the interval that "auto" has chosen after this outcome."""
-        await asyncio.sleep(interval_s)
 
 
 def _check_arguments(

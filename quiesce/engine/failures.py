@@ -52,6 +52,7 @@ TRAINER_SKIPS = frozenset(
 HARMLESS_SKIPS = frozenset(
     {
         SkipReason.NOTHING_CHANGED,
+        SkipReason.LOGGED,
         SkipReason.ATTEMPT_IN_PROGRESS,
         SkipReason.STAYING_PAUSED,
         SkipReason.PAUSED,

@@ -35,18 +35,17 @@ from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.checks.token_check import gives_tokens
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.launching.loaded_code import CodeVersion
-from quiesce.jobs.launching.servers import ServerSpec, server_specs, writes_ahead
+from quiesce.jobs.launching.servers import ServerSpec, server_specs
 from quiesce.jobs.launching.user_code import WorkerCode
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.checkpoint_state import (
     CheckpointState,
     belongs_to_checkpoint,
-    is_shared_state,
 )
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import CheckpointWarning
 from quiesce.jobs.lifecycle.positions import Positions
-from quiesce.jobs.lifecycle.runtime import Runtime, can_hold_log, config_of, default_notices
+from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.lifecycle.weights import paused_for_weights, set_policy_version
 from quiesce.jobs.options import AgentOptions, ConfigOptions, PolicyOptions
 from quiesce.jobs.playing.controllers import (
@@ -234,9 +233,6 @@ class Job:
         ]
         self._copying_states = asyncio.Lock()
         specs = server_specs(
-            may_use_log=can_hold_log(self._store)
-            and data_plane is None
-            and not any(map(is_shared_state, self._participants)),
             max_masked=max_masked,
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
             workers=_at_least(1, "workers", workers), trained_models=trained.names,
@@ -245,12 +241,6 @@ class Job:
         )  # fmt: skip
         self._check_replicas = partial(check_replicas, model, api_key)
         cluster = cluster_of(cluster)
-        writes_files = agent_options.get("write_ahead") and not writes_ahead(specs)
-        if cluster and not cluster.shared_folder and writes_files:
-            raise ValueError(
-                "This job cannot use its log, so write_ahead needs a folder that all nodes share. "
-                "Turn it off, or pass cluster=RayCluster(shared_folder=True)."
-            )
         specs = _with_default_client(specs, model)
         self._runtime = Runtime(self._store, specs, config_of(config), cluster, data_plane)
         self._tasks = None if tasks is None else _stream_tasks(tasks, epochs, if_other)
@@ -274,7 +264,7 @@ class Job:
                 api_key=api_key,
                 workers=1 if cluster else workers,
                 trained_models=trained.names,
-                agent_options={**agent_options, "write_ahead": False},
+                agent_options=agent_options,
                 policy_options={**policy_options, **REFUSING_TURNS},
                 timeout_s=timeout_s,
                 max_turns=max_turns,
@@ -400,7 +390,6 @@ class Job:
         try:
             groups = await source.groups(step, tasks)
             dropped = source.dropped_groups(step)
-            # Save now, because the trainer may next block the event loop and so the periodic saves.
             await self._running.engine.save_step()
             await self._log_step(step, groups, dropped)
         finally:
@@ -626,9 +615,7 @@ class Job:
         if entry is not None and entry.state == "dispatched":
             with contextlib.suppress(Refused):  # it has just finished
                 parent = await running.source.rl.history(name)
-        parent = parent or await self._runtime.launcher.read(
-            running.engine, lambda root: saved_history(root, name, self._retention.bucket)
-        )
+        parent = parent or await saved_history(self._runtime.root, name, self._retention.bucket)
         self._runtime.warn_if_version_is_unknown()
         n = self._settings.group_size if n is None and actions is None else n
         raises = self._settings.policy is POLICIES["retry"]
@@ -677,9 +664,7 @@ class Job:
             side_rollouts = SideRollouts(source.rl, self._concurrency, source.row_check)
             stack.push_async_callback(side_rollouts.stop)
             await side_rollouts.start(self._step)
-            await stack.enter_async_context(
-                runtime.writing_ahead(engine, source.rl.log, has_cache=bool(self._participants))
-            )
+            await stack.enter_async_context(runtime.writing_ahead(engine, source.rl))
             async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices
             ):
@@ -850,9 +835,8 @@ class Job:
         async def commit() -> None:
             if trained > self._checkpoints[-1]:
                 self._checkpoints.append(trained)
-                if source.rl.log is not None:
-                    # The release would end the tail of an earlier checkpoint's snapshot (F14.2).
-                    await running.engine.save_in_commit()
+                # The release would end the tail of an earlier checkpoint's snapshot (F14.2).
+                await running.engine.save_in_commit()
                 await source.saved(trained)
                 await self._positions.write(trained, source.rl)
 

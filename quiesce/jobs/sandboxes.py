@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 
 from quiesce.jobs.agents import Folder, is_folder
-from quiesce.sandboxes.backends.base import ToolSandbox
 from quiesce.sandboxes.backends.overlay import OverlaySandbox
 from quiesce.sandboxes.backends.port import CommandSandbox, Sandbox, saves_processes
 from quiesce.sandboxes.program.command_line import filled
@@ -21,15 +20,11 @@ from quiesce.sandboxes.terminal.options import SandboxKind
 SAVE_POINTS = "save_points"  # in a job's folder: the sandbox states that are retained for forks
 
 
-def saves_only_files(sandbox: Sandbox | SandboxKind | None) -> bool:
-    """Return whether this argument of an agent gives save points that the job's log can hold.
-
-    Memory is too large to save at each turn, and only a snapshot keeps a state that is stored
-    elsewhere from being deleted.
-    """
+def saves_memory(sandbox: Sandbox | SandboxKind | None) -> bool:
+    """Return whether this argument of an agent gives save points with the sandbox's processes."""
     if sandbox is None or isinstance(sandbox, str):
-        return sandbox != "gvisor"
-    return isinstance(sandbox, ToolSandbox) and not saves_processes(sandbox)
+        return sandbox == "gvisor"
+    return saves_processes(sandbox)
 
 
 def sandbox_for(

@@ -124,15 +124,15 @@ class CostTracker:
         if isinstance(outcome, Restored):
             self._count_local_loss(outcome.snapshot)
         if isinstance(outcome, Saved | Restored):
-            self.forecast = Forecast.of(outcome) if isinstance(outcome, Saved) else Forecast()
-            self._warn_of_repeated_tools()
+            self.set_forecast(Forecast.of(outcome.facts if isinstance(outcome, Saved) else {}))
             self._snapshot, self._inherited = outcome.snapshot, None
             self._saved_ended_turns = self.costs.ended_turns
         has_rollouts = self._controller is not None or self._local
         if has_rollouts and (self._progress_task is None or self._progress_task.done()):
             self._progress_task = asyncio.create_task(self._write_progress_periodically())
 
-    def _warn_of_repeated_tools(self) -> None:
+    def set_forecast(self, forecast: Forecast) -> None:
+        self.forecast = forecast
         if self.forecast.repeats_much and not self._has_warned_of_tools:
             self._has_warned_of_tools = True
             log.warning(

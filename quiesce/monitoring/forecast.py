@@ -1,13 +1,14 @@
-"""What a crash would do to the unfinished rollouts of the last snapshot (W80)."""
+"""What a crash would do to the unfinished rollouts (W80)."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from attrs import frozen
 
-from quiesce.fsm.ports.outcome import Saved
+from quiesce.fsm.ports.outcome import left_out
 from quiesce.participants.gym.protocol.forecast import (
     FACT,
     GO_BACK,
@@ -49,9 +50,10 @@ class Forecast:
     tool_s: int = 0  # the time of tools that they would spend again, in all
 
     @classmethod
-    def of(cls, saved: Saved) -> Forecast:
-        gym = saved.facts.get("gym", {})
-        local = saved.facts.get("local_rollouts", {})
+    def of(cls, facts: Mapping[str, Mapping[str, Any]]) -> Forecast:
+        """Return the forecast in the facts of a save, which are by participant."""
+        gym = facts.get("gym", {})
+        local = facts.get("local_rollouts", {})
         continuing = gym.get("continuations", 0)
         reasons = []
         for outcome, kinds in sorted(gym.get(FACT, {}).items(), key=lambda it: it[0] == MAY_DIFFER):
@@ -66,7 +68,7 @@ class Forecast:
                 if count:
                     why = f"an agent loop {found['example']}"
                     reasons.append(ForecastReason(outcome, kind, count, why))
-        for code, count in Counter(saved.left_out.values()).items():
+        for code, count in Counter(left_out(facts).values()).items():
             reasons.append(ForecastReason(START_OVER, code, count, describe_reason(code)))
         exact = continuing + local.get("rollouts", 0) - local.get("finished", 0)
         return cls(exact, tuple(reasons), gym.get(REPEAT_TOOL_TIME, 0))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping
 
 from quiesce.fsm.ports.outcome import Aborted, Paused, Restored, Saved, Skipped, SkipReason
 from quiesce.fsm.ports.participant import Outcome
@@ -44,8 +43,6 @@ class OverdueWarning:
             self._restart_clock()
         if isinstance(outcome, Paused) and self._unsaved_since_s is not None:
             self._unsaved_since_s += outcome.phases.get("hold", 0.0)
-        if isinstance(outcome, Saved):
-            self._check_carried_parts(outcome)
 
     async def watch(self) -> None:
         """Check the age of the unsaved work until cancelled."""
@@ -64,26 +61,12 @@ class OverdueWarning:
                 self._restart_clock()
             elif "hold" not in steps:
                 age_s = now_s() - self._unsaved_since_s
-                if age_s >= max(self._limit_s, OVERDUE_INTERVALS * self._reporter.min_interval_s):
+                if age_s >= self._limit_s:
                     self._warn(age_s, work, self._cause(age_s))
 
     def _restart_clock(self) -> None:
         self._unsaved_since_s = now_s() if self._reporter.accounts.unsaved_work() else None
         self._blocked_s = 0.0
-
-    def _check_carried_parts(self, saved: Saved) -> None:
-        """Warn if the snapshot took a server's part from a much older one."""
-        ages_s = saved.facts.get("gym", {}).get("carried")
-        if not isinstance(ages_s, Mapping) or self._unsaved_since_s is None:
-            return
-        if old := sorted(name for name, age_s in ages_s.items() if age_s >= self._limit_s):
-            self._warn(
-                max(ages_s.values()),
-                f"the rollouts on {', '.join(old)}",
-                "Snapshots reuse the old state of servers that do not respond. Look for blocking "
-                "code in the agent or tool, and move it to a thread. If they are only busy, give "
-                "the job more workers or CPUs.",
-            )
 
     def _cause(self, age_s: float) -> str:
         """Return sentences that say why nothing was saved for `age_s` seconds."""

@@ -32,7 +32,7 @@ from quiesce.fsm.ports.outcome import (
     Restored,
     Saved,
     Skipped,
-    SkipReason,
+    is_needless,
 )
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import SnapshotEngine
@@ -94,7 +94,6 @@ class StatusReporter(participant.Observer):
         self._disk = _DiskWorker()
         self.accounts = CostTracker(engine.participants, self._write)
         self.interval_s: float | None = None  # between periodic saves; None if they are off
-        self.min_interval_s = 0.0  # the least that "auto" may choose at present
         self.listeners: list[Callable[[Outcome], None]] = []  # called with each outcome
 
     def status(self) -> dict[str, object]:
@@ -129,9 +128,8 @@ class StatusReporter(participant.Observer):
             self._blocked_s = 0.0
         for listener in self.listeners:
             listener(outcome)
-        is_idle = isinstance(outcome, Skipped) and outcome.reason is SkipReason.NOTHING_CHANGED
         # An idle job still writes its status, whose age tells other hosts that it is alive.
-        is_repeated = is_idle and self._is_periodic and self._last == previous
+        is_repeated = is_needless(outcome) and self._is_timer() and self._last == previous
         if self._root is not None and not is_repeated:
             entry = self._last | {"at": time.time()}
             if isinstance(outcome, Restored):
@@ -387,8 +385,6 @@ def outcome_to_json(outcome: Outcome) -> dict[str, Any]:
         entry["waited_s"] = round(outcome.waited_s, 6)
         entry["not_held"] = list(outcome.not_held)
         entry["left_out"] = dict(Counter(outcome.left_out.values()))  # by reason
-        if carried := outcome.facts.get("gym", {}).get("carried"):
-            entry["carried"] = carried
     return entry | pause
 
 

@@ -25,6 +25,7 @@ from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.loader import ListPosition
+from quiesce.participants.controller.logged_runs import logged_runs
 from quiesce.participants.controller.participant import Controller, check_index
 from quiesce.participants.controller.restoring import ControllerState
 from quiesce.participants.controller.state import Found, Loaded
@@ -36,6 +37,7 @@ from quiesce.participants.data_plane.participant import (
 )
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import merge, wire
+from quiesce.participants.gym.protocol.log_keys import LOGGED_FACT, SESSION
 from quiesce.participants.local.participant import LocalRollouts
 from quiesce.participants.transfer_queue.contents import inspect as transfer_queue_part
 from quiesce.storage.disk import durable
@@ -73,6 +75,7 @@ OUR_FILES = {
     "local_rollouts": re.compile(r"local_rollouts/schedule\.json"),
 }
 Inspect = Callable[[SavedPart], Mapping[str, Any]]
+LOG_FILES = "train_lines", "records-"
 MISSING_SHOWN = 10
 NOT_UNDERSTOOD = "no plugin here understands it"
 NOT_INSPECTED = "not inspected: its plugin could load the stray files in its folder"
@@ -103,7 +106,7 @@ def predict_restore(manifest: Manifest, parts: Parts) -> Loaded:
         check_counts(manifest.id, manifest.facts.get("data_plane", {}), rows)
     who = "gym"
     try:
-        gym = _gym(manifest, parts)
+        gym = _logged_runs(manifest, parts) if is_logged(manifest) else _gym(manifest, parts)
         who = "controller"
         check_index(manifest.facts.get(who, {}), parts.get(who, {}))
         if (state := parts.get(who, {}).get("_state")) is not None:
@@ -112,6 +115,19 @@ def predict_restore(manifest: Manifest, parts: Parts) -> Loaded:
     except (ValueError, InvariantError) as error:
         raise SnapshotRejected(manifest.id, who, str(error)) from error
     return Loaded(started_over=gym.get("_restarts", {}))
+
+
+def is_logged(manifest: Manifest) -> bool:
+    """Return whether this is a snapshot of a job, whose servers have their state in its log."""
+    return LOGGED_FACT in manifest.facts.get("gym", {})
+
+
+def _logged_runs(manifest: Manifest, parts: Parts) -> dict[str, Any]:
+    rows = parts.get("data_plane", {})
+    if (state := parts.get("controller", {}).get("_state")) is None or "_journals" not in rows:
+        return {}
+    plane = {"_capture": rows["_has"][CAPTURE_ROW]}
+    return logged_runs(state.ledger, rows["_journals"], plane, left_out(manifest.facts))
 
 
 def _gym(manifest: Manifest, parts: Parts) -> dict[str, Any]:
@@ -187,7 +203,9 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
         predicted = _predicted(manifest, parts)
     except SnapshotRejected as error:
         refused = error.reason
-    if "_reports" in parts.get("gym", {}):
+    if is_logged(manifest):
+        parts["gym"] = _summarize_log(manifest, parts)
+    elif "_reports" in parts.get("gym", {}):
         for name, rollout in parts["gym"]["rollouts"].items():
             rollout["starts_over"] = predicted.started_over.get(name)
     return {
@@ -198,6 +216,24 @@ def show(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
         "strays": strays,
         "parts": {name: _public(part) for name, part in parts.items()},
     }
+
+
+def _summarize_log(manifest: Manifest, parts: Parts) -> dict[str, Any]:
+    """Describe the runs in a job's log as `Gym.inspect` describes those in the servers' parts."""
+    runs = _logged_runs(manifest, parts)
+    rollouts = {}
+    for name, run in runs.get("_continuations", {}).items():
+        rows = runs["_rows"][name]
+        rollouts[name] = {
+            "server": run["server"],
+            "run": run["attempt_index"],
+            "last_call": rows[-1].partition("/")[2] if rows else None,
+            "rows": len(rows),
+            "starts_over": None,
+        }
+    keys = parts["data_plane"].get("_journals", ())
+    sessions = sum(SESSION in key and key.count("/") == 1 for key in keys)
+    return {"rollouts": rollouts, "finished": {}, "sessions": sessions}
 
 
 def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
@@ -219,6 +255,9 @@ def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
     _predicted(manifest, parts)
     if damaged := parts.get("data_plane", {}).get("_damaged"):
         why = f"the rows {merge.join_names(damaged)} are damaged"
+        raise SnapshotRejected(manifest.id, "data_plane", why, ROWS_DAMAGED)
+    if count := parts.get("data_plane", {}).get("_damaged_journals"):
+        why = f"{count} of its journals and sessions are damaged"
         raise SnapshotRejected(manifest.id, "data_plane", why, ROWS_DAMAGED)
     return {
         "id": manifest.id,
@@ -322,7 +361,9 @@ def _call_inspect(snapshot: str, name: str, inspect: Inspect, part: SavedPart) -
 
 def inspector(name: str, files: set[str]) -> Inspect | None:
     """Return the built-in or plugin function that inspects a part, or None if there is none."""
-    if name == "data_plane" and any(path.endswith("/transfer_queue.json") for path in files):
+    # A job's log has the same rows, and can be read without TransferQueue.
+    has_log = any(path.startswith(f"{name}/{prefix}") for path in files for prefix in LOG_FILES)
+    if name == "data_plane" and f"{name}/transfer_queue.json" in files and not has_log:
         return transfer_queue_part
     kind = kind_of(name, files)
     return None if kind is None else kind.inspect

@@ -17,9 +17,9 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
-from quiesce.participants.controller.ledger import BEGAN_AFTER, MASKED, LedgerEntry
+from quiesce.participants.controller.ledger import BEGAN_AFTER, MASKED, LedgerEntry, RolloutLedger
 from quiesce.participants.controller.participant import changed_records
-from quiesce.participants.controller.restoring import ControllerState
+from quiesce.participants.controller.restoring import ControllerState, reopened
 from quiesce.participants.data_plane.log_tail import FACT
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.participant import INSPECTED
@@ -187,7 +187,9 @@ def rollouts_in(
         with _copied(manifest, root) if copies else contextlib.nullcontext(root) as source:
             parts = _our_parts(manifest, source)
             has_tail = with_tail and FACT in manifest.facts.get("data_plane", {})
-            tail = LoggedWork(manifest, parts["data_plane"], root, key) if has_tail else None
+            tail = None
+            if has_tail or inspection.is_logged(manifest):
+                tail = LoggedWork(manifest, parts["data_plane"], root if has_tail else None, key)
             return _Snapshot(manifest, parts, forkable, tail).rollouts(warn)
     except SnapshotRejected as error:
         raise error.of(manifest.id) from error
@@ -253,8 +255,8 @@ class _Snapshot:
         self._add_start_overs(inspected, warn)
         if "data_plane" in parts:
             self._add_rows(parts["data_plane"])
-        if "gym" in parts and self._forkable:
-            self._add_sessions(parts["gym"])
+        if self._forkable:
+            self._add_sessions(parts.get("gym"))
         played = self._local(parts["local_rollouts"]) if "local_rollouts" in parts else ()
         return [*self._found.values(), *played]
 
@@ -262,22 +264,26 @@ class _Snapshot:
         """Add the running and finished rollouts that the agent servers saved."""
         self._programs = {server.name for server in _servers_with(gym, "agent", SAVE_POINTS)}
         for server in _servers_with(gym, "agent", "journals"):
-            new = partial(self._new, kind=self._kind(server.name))
             runs, _ = agents.read_part(server.read)
             for name, saved in runs.items():
-                if isinstance(saved, RetainedResult):
-                    history = History.of_reply(saved.reply)
-                    turns = None if saved.reply.journal else saved.reply.turns
-                    self._found[name] = new(history=history, state="finished", turns=turns)
-                    self._row_keys[name] = saved.reply.rows
-                    self._replies[name] = saved.reply
-                else:
-                    self._add_run(saved, server.name)
+                self._add_run(saved, server.name)
                 self._change(name, agent=placement.service_of(server.name))
 
-    def _add_run(self, saved: SavedRun, server: str) -> None:
+    def _add_run(self, saved: SavedRun | RetainedResult, server: str) -> None:
         name = saved.rollout_id
+        if isinstance(saved, RetainedResult):
+            self._found[name] = self._new(
+                history=History.of_reply(saved.reply),
+                state="finished",
+                turns=None if saved.reply.journal else saved.reply.turns,
+                kind=self._kind(server),
+            )
+            self._row_keys[name] = saved.reply.rows
+            self._replies[name] = saved.reply
+            return
         journal = saved.record()
+        if journal.kind == "program":
+            self._programs.add(server)
         history = History(rollout_id=name, run=saved.run.attempt_index, journal=journal)
         self._found[name] = self._new(history=history, state="running", kind=self._kind(server))
         self._row_keys[name] = tuple(entry.row for entry in turns_of(journal) if entry.row)
@@ -287,6 +293,13 @@ class _Snapshot:
         state = saved
         if tail.changes:
             state = ControllerState.read(changed_records(self._parts["controller"], tail.changes))
+        if undone := {name for name in tail.shared_state_users if not tail.row(TRAIN, name)}:
+            undone -= {entry.rollout_id for entry in saved.ledger.entries() if entry.needs_row}
+            entries = (
+                reopened(entry) if entry.rollout_id in undone else entry
+                for entry in state.ledger.entries()
+            )
+            state = evolve(state, ledger=RolloutLedger(entries, state.ledger.totals))
         for before in saved.ledger.entries():
             name = before.rollout_id
             if (entry := state.ledger.get(name)) != before:
@@ -364,7 +377,7 @@ class _Snapshot:
         captured = _capture_rows(plane, needed)
         logged = self._logged_rows(CAPTURE, needed)
         captured |= {key: unpack_row(row) for key, row in logged.items()}
-        if self._forkable:  # plain inspection must never unpickle anything
+        if self._forkable and not self._tail:  # plain inspection must never unpickle anything
             captured |= _pickled_capture_rows(plane, needed)
         for name, keys in wanted.items():
             rows = {key: captured[key] for key in keys if key in captured}
@@ -378,15 +391,16 @@ class _Snapshot:
         tail = self._tail
         return {key: row for key in keys if (row := tail.row(partition, key))} if tail else {}
 
-    def _add_sessions(self, gym: SavedPart) -> None:
+    def _add_sessions(self, gym: SavedPart | None) -> None:
         """Attach each saved or logged tool session to its rollout's history."""
-        servers = _servers_with(gym, "resource", "sessions")
-        for server in servers:
+        for server in _servers_with(gym, "resource", "sessions") if gym else ():
             self._attach(placement.service_of(server.name), server.read("sessions"))
         if self._tail:
-            for service in {placement.service_of(server.name) for server in servers}:
+            for service in self._tail.services():
                 for entry in self._entries:
-                    self._attach(service, self._tail.session_of(entry, service))
+                    records = self._tail.session_of(entry, service)
+                    # The log also has the records of sandboxes, judges and policy servers.
+                    self._attach(service, (each for each in records if "answers" in each))
 
     def _attach(self, service: str, records: Iterable[Any]) -> None:
         for line in _saved_sessions(records):

@@ -1,10 +1,11 @@
-"""Reads what a job has logged since its newest snapshot, without changing anything (F14)."""
+"""Reads the journals and sessions in a job's log, without changing anything (F14)."""
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -25,45 +26,66 @@ from quiesce.participants.data_plane.log_tail import FACT, SavedTail, TailStart
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.records import SavedRows
-from quiesce.participants.gym.protocol.log_keys import journal_keys, session_key
-from quiesce.participants.gym.saved.agents import SavedRun, read_logged_run
+from quiesce.participants.gym.protocol.log_keys import SESSION, journal_keys, session_key
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read_logged_run
+from quiesce.participants.gym.saved.logged_results import read_logged_result
+from quiesce.query.inspection import is_logged
 from quiesce.storage.format.manifest import Manifest
 
 
 class LoggedWork:
-    """The lines of a snapshot's tail, and the journals that the snapshot has from the log.
+    """The journals and sessions that a snapshot names, and the lines of its tail.
 
     Attributes:
         changes: The differences between the snapshot's ledger and the newest.
+        shared_state_users: The rollouts whose lines end early (F14.12).
     """
 
-    def __init__(self, manifest: Manifest, plane: SavedPart, root: Path, key: bytes | None) -> None:
+    def __init__(
+        self, manifest: Manifest, plane: SavedPart, root: Path | None, key: bytes | None
+    ) -> None:
+        """Read the tail in `root` too, unless that is None."""
+        self.changes: Sequence[Any] = ()
+        self.shared_state_users = set[str]()
+        self._saved = SavedRows(plane, INSPECTED)
+        self._lines: dict[str, tuple[LineHead, bytes]] = {}
+        self._ids = defaultdict[str, dict[str, str]](dict)  # by partition and key
+        self._saved_ids = {line.summary.key: line.id for line in self._saved.log.journals}
+        self._is_only_copy = is_logged(manifest)
+        if root is None or FACT not in manifest.facts["data_plane"]:
+            return
         start = msgspec.convert(manifest.facts["data_plane"][FACT], TailStart)
         step = manifest.anchor.step if manifest.anchor else None
         tail = SavedTail(root / FOLDER, start, manifest.fence.incarnation, step, key)
         self.changes = tail.changes
-        self._saved = SavedRows(plane, INSPECTED)
-        self._lines: dict[str, tuple[LineHead, bytes]] = {}
-        self._ids = defaultdict[str, dict[str, str]](dict)  # by partition and key
+        self.shared_state_users = tail.shared_state_users
         for line_id, content in tail.lines():
             head = head_of(content)
             self._lines[line_id] = head, content
             self._ids[head.partition][head.summary.key] = line_id
 
-    def run_of(self, entry: LedgerEntry) -> SavedRun | None:
-        """Return an unfinished rollout's run, if the log has more of it than its server saved."""
+    def _journal_id(self, key: str, *, is_newest: bool) -> str | None:
+        """Return the last line of a key. In 0.4.0, a server's part may be newer than the saved."""
+        saved = self._saved_ids if is_newest or self._is_only_copy else {}
+        return self._ids[JOURNAL].get(key) or saved.get(key)
+
+    def run_of(self, entry: LedgerEntry) -> SavedRun | RetainedResult | None:
+        """Return what the log has of an unfinished rollout's run."""
         keys = journal_keys(entry.rollout_id, entry.lineage, entry.attempt_index)
-        ids = self._ids[JOURNAL]
-        if entry.expect == "recovery":
-            ids = {line.summary.key: line.id for line in self._saved.log.journals} | ids
-        line_id = next(filter(None, map(ids.get, keys)), "")
-        records = list(self._records(line_id))
-        return read_logged_run(records, entry.rollout_id) if records else None
+        ids = (self._journal_id(key, is_newest=entry.expect == "recovery") for key in keys)
+        if not (records := list(self._records(next(filter(None, ids), "")))):
+            return None
+        return read_logged_result(records) or read_logged_run(records, entry.rollout_id)
+
+    def services(self) -> set[str]:
+        """Return the services that have logged sessions."""
+        keys = chain(self._saved_ids, self._ids[JOURNAL])
+        return {key.partition(SESSION)[2] for key in keys if key.count("/") == 1} - {""}
 
     def session_of(self, entry: LedgerEntry, service: str) -> Iterator[Any]:
         """Yield the records of a rollout's session, as sessions.jsonl has them."""
         key = session_key(entry.rollout_id, entry.lineage, service)
-        return self._records(self._ids[JOURNAL].get(key, ""))
+        return self._records(self._journal_id(key, is_newest=False) or "")
 
     def row(self, partition: str, key: str) -> PackedRow | None:
         line_id = self._ids[partition].get(key, "")

@@ -20,7 +20,7 @@ from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.engine import JobEngine
-from quiesce.jobs.lifecycle.runtime import Runtime, can_hold_log, config_of, default_notices
+from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
 from quiesce.participants.gym.protocol import forecast
 from quiesce.run import results_file
 from quiesce.run.agent_errors import AgentErrors, without_secrets
@@ -155,7 +155,7 @@ class BatchRun:
         self._selection = selection
         store = _store_of(folder, bucket)
         self._retention = ArchiveRetention(archive or Archive(), store)
-        specs = settings.specs(workers, may_use_log=can_hold_log(store))
+        specs = settings.specs(workers)
         self._runtime = Runtime(store, specs, config_of(config), cluster)
         self.folder: Path = self._runtime.root
         self._saved_files = SavedFiles(self.folder) if bucket else None
@@ -221,7 +221,6 @@ class BatchRun:
                     "uploaded. Stop it, and rescore again."
                 )
             await to_daemon(self._saved_files.install)
-            await runtime.gym.restore_logged_sessions()
             async with self._retention.running(rl.archive):
                 await self._retention.synchronize(rl.archive)
                 outcome = await engine.save_in_turn()
@@ -253,7 +252,7 @@ class BatchRun:
         self._settings.write(self.folder)
         await self._runtime.launcher.start()
         self._show(scan.describe())
-        restored = await self._restore(engine)
+        await self._restore(engine)
         self._agent_digest = collector.code.digest
         if self._saved_files is not None and await to_daemon(self._saved_files.install):
             self._check_folder()
@@ -274,7 +273,7 @@ class BatchRun:
                 await scanning
                 left = (scan.total or 0) + extra - self.summary.tasks
                 self._capacity.check(left * self._settings.samples)
-            self._report_start(len(collector.continuing(results)), restored)
+            await self._report_start(len(collector.continuing(results)))
             with self._write_summary_on_exit(collector):
                 async with self._retention.running(collector.rl.archive):
                     await self._collect(engine, collector, results, scan, scanning)
@@ -319,7 +318,7 @@ class BatchRun:
             waiting_calls=self._runtime.gym.count_waiting_calls,
         )
         async with (
-            self._runtime.writing_ahead(engine, collector.rl.log),
+            self._runtime.writing_ahead(engine, collector.rl),
             self._runtime.running(engine, default_notices()),
             asyncio.TaskGroup() as group,
         ):
@@ -377,11 +376,11 @@ class BatchRun:
         if path.exists() and (size := path.stat().st_size) >= LONG_READ_BYTES:
             log.info("Checking %d MB of earlier results against the task file.", size // 10**6)
 
-    def _report_start(self, unfinished: int, restored: Restored) -> None:
+    async def _report_start(self, unfinished: int) -> None:
         """Log how many tasks are finished and how many rollouts continue, if resuming."""
         if not (self.summary.tasks or unfinished):
             return
-        outcomes = restored.facts.get("gym", {}).get(forecast.FACT, {})
+        outcomes = (await self._runtime.forecast()).get(forecast.FACT, {})
         behind = sum(
             kinds.get(forecast.TERMINAL, {}).get("rollouts", 0) for kinds in outcomes.values()
         )

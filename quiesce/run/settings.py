@@ -83,9 +83,7 @@ class BatchSettings:
     moved: tuple[str, ...] = ()
     private_paths: tuple[str, ...] = ()
 
-    def specs(
-        self, workers: int, *, rescores: bool = False, may_use_log: bool = False
-    ) -> list[ServerSpec]:
+    def specs(self, workers: int, *, rescores: bool = False) -> list[ServerSpec]:
         """Return the specs of the servers to start. With `rescores`, they refuse new turns.
 
         Raises:
@@ -105,7 +103,7 @@ class BatchSettings:
             policy_options={
                 "tokens": tokens, "model_name": self.model_name, "_refuses_turns": rescores
             },
-            waits_for_start=False, may_use_log=may_use_log,
+            waits_for_start=False,
         )  # fmt: skip
         if self.command is None and self.openai_base_url is None and self._has_other_server():
             raise ValueError(

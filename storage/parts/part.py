@@ -469,31 +469,6 @@ def has_records(saved: SavedPart, name: str) -> bool:
     return collection in saved._logs_in(folder + slash).collections
 
 
-def carry_files(root: Path, snapshot: str, draft: str, files: Iterable[FileEntry]) -> None:
-    """Hard-link or copy files of a published snapshot to the same paths in a draft, durably.
-
-    Raises:
-        SnapshotRejected: A file is missing, or its copy has another digest.
-    """
-    by_folder: dict[str, dict[str, FileEntry]] = {}
-    for entry in files:
-        folder, _, name = entry.path.rpartition("/")
-        by_folder.setdefault(folder, {})[name] = entry
-    for folder, entries in by_folder.items():
-        saved = SavedFolder(root, snapshot, folder, entries.values())
-        with PartFolder(root, draft, folder) as part:
-            for name, entry in entries.items():
-                try:
-                    fd, _ = saved.open_file(name)
-                except OSError as error:
-                    reject(snapshot, entry.path, error)
-                with durable.closing(fd):
-                    if (copy := part.link_or_copy(name, fd, entry)) is not None:
-                        durable.close(copy)
-        if {*part.files} != {*entries.values()}:
-            raise SnapshotRejected(snapshot, folder, "its files are not the manifest's")
-
-
 def verified_chunks(root: Path, snapshot: str, entry: FileEntry) -> Iterator[bytes]:
     """Yield a file's content, then raise `SnapshotRejected` if its size or digest is wrong."""
     digest, size_bytes = hashlib.sha256(), 0

@@ -11,6 +11,7 @@ that kind through `upgraded` where it is decoded. What needs more than one recor
     local_histories   local rollouts that have no journal
     moved             former names in pickles and journals
     replays           what a replay must do differently for an old journal
+    server_parts      the journals and sessions that a job's servers wrote into its snapshots
     tasks             the started tasks of `quiesce run`
 """
 

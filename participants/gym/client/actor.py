@@ -21,9 +21,12 @@ from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.ports.participant import IfDiverged
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.client import topology
-from quiesce.participants.gym.client.attendance import LATE_TIMEOUT_S, Attendance, Occasion
+from quiesce.participants.gym.client.attendance import (
+    LATE_TIMEOUT_S,
+    PROMPT_S,
+    Attendance,
+)
 from quiesce.participants.gym.client.client import (
-    FileTransfer,
     GymClient,
     GymServer,
     Timing,
@@ -56,7 +59,6 @@ POLL_PAUSE_S = 0.02  # between polls, to avoid a busy loop if a server responds 
 ALREADY_RELEASED = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
 OFFER_TIMEOUT_S = 60.0
 RELAY_WAIT_S = 2.0  # how long a stuck relay may delay a step of a pause
-UNPAUSED = frozenset({"precopy", "sync"})  # These may take long, and no rollout waits for them.
 
 
 class _HeldServers:
@@ -106,8 +108,7 @@ class GymCoordinator:
         retry_pauses_s: The delays between retries of a control request.
         lost_after_s: How long a replica may be unreachable before it is declared lost, and the
             other replicas take its rollouts.
-        transfer: Copies snapshot files to and from the servers. `Job` passes one on a cluster.
-        fan_out: Sends the messages of a save through relays. `Job` passes one on a cluster.
+        fan_out: Sends control messages through relays. `Job` passes one on a cluster.
     """
 
     def __init__(
@@ -119,14 +120,12 @@ class GymCoordinator:
         transport: httpx.AsyncBaseTransport | None = None,
         retry_pauses_s: tuple[float, ...] | None = None,
         lost_after_s: float = LOST_AFTER_S,
-        transfer: FileTransfer | None = None,
         fan_out: FanOut | None = None,
     ) -> None:
         pauses = {} if retry_pauses_s is None else {"retry_pauses_s": retry_pauses_s}
         client = GymClient(
-            servers, token, run_token=run_token, transport=transport, transfer=transfer,
-            fan_out=fan_out, **pauses,
-        )  # fmt: skip
+            servers, token, run_token=run_token, transport=transport, fan_out=fan_out, **pauses
+        )
         self._client, self._liveness = client, Liveness(client, lost_after_s)
         self._retire_queue = RetireQueue(client, self._liveness)
         self._health = HealthChecker(client, self._liveness)
@@ -144,11 +143,10 @@ class GymCoordinator:
         self._captures = set[str]()  # the servers that supported `capture` at the last prepare
         # the servers that have yet to report their files
         self._captured: dict[Fence, set[str]] = {}
-        self._draft = ""  # the unpublished folder of the last commit
         self._receivers = defaultdict[str, DeltaReceiver](DeltaReceiver)
         policies = [policy.name for policy in client.of("policy")]
         self._indexed: object = None  # what the index was last built from
-        self._index = PolicyIndex(policies, by_home=fan_out is not None)
+        self._index = PolicyIndex(policies)
 
     async def discover_checkpoint_capabilities(
         self, timeout_s: float, held: Fence | None = None
@@ -209,15 +207,15 @@ class GymCoordinator:
 
     # -- save ----------------------------------------------------------------------------------
 
-    async def _allow_absence(self, fence: Fence, occasion: Occasion, limit_s: float) -> None:
-        """Let this save or pause continue without agent and resource servers that are late."""
-        await self._attendance.begin(fence, occasion, limit_s)
+    async def _allow_absence(self, fence: Fence) -> None:
+        """Let this pause continue without agent and resource servers that are late."""
+        members = self._liveness.members(fence).values()
+        optional = (server.name for server in members if server.kind != "policy")
+        self._attendance.begin(fence, optional, PROMPT_S)
 
     async def precopy(self, message: wire.Precopy) -> Reports:
         """Have the servers write their changed state early, so that a save pauses less (H11)."""
-        reports = await self._attendance.run(
-            message.fence, partial(self._collect, lambda _: "precopy", message)
-        )
+        reports = await self._collect(lambda _: "precopy", message)
         self._settled = message.fence, frozenset(self._liveness.without_state)
         await self._failover.catch_up()
         return reports
@@ -234,16 +232,12 @@ class GymCoordinator:
         if not all(map(self._liveness.is_healthy, self._liveness.members(message.fence))):
             # Do not hold the others while one server is known to be unhealthy.
             await self.check_members(message.fence, min(RECHECK_S, message.timeout_s / 4))
-        self._attendance.hurry()
         hold = partial(self._hold, "prepare", message, **for_policies)
         reports = await self._attendance.run(message.fence, hold)
-        await self._attendance.excuse_restarted(message.fence)
         self._attendance.after_prepare(message)
         if self._attendance.absent(message.fence):
             self._failover.watch()
         self._captures = {name for name, report in reports.items() if report.can_capture}
-        # A server that blocks again at its release could not finish writing in the background.
-        self._captures -= {*filter(self._attendance.is_suspect, reports)}
         fence, emptied = self._settled
         agents = {agent.name for agent in self._liveness.of("agent", message.fence)}
         if fence == message.fence and (
@@ -299,7 +293,7 @@ class GymCoordinator:
             present = held - self._attendance.absent(message.fence)
             return await self._operate_all("renew", present, message, gather)
 
-        if past_losses:  # A pause saves nothing, so a server may become absent at any time.
+        if past_losses:  # The servers write nothing, so one may become absent at any time.
             return await self._attendance.run(message.fence, renew_present)
         return await renew_present()
 
@@ -323,19 +317,7 @@ class GymCoordinator:
             lambda name: "capture" if name in self._captures else "commit", message
         )
         self._captured = {message.fence: self._captures & reports.keys()}
-        reports |= self._attendance.carried(self._attendance.absent(message.fence))
-        self._attendance.stage(reports)
         self._failover.writers = {name: report.instance for name, report in reports.items()}
-        self._draft = message.folder
-        return await self._fetch_files(reports)
-
-    async def _fetch_files(self, reports: Reports) -> Reports:
-        """Return the reports, once the files that they list are in the trainer's root."""
-        if self._client.transfer is not None:
-            files = {
-                name: report.files for name, report in reports.items() if report.carried_ms is None
-            }
-            await self._client.transfer.fetch(self._draft, files)
         return reports
 
     async def sync_checkpoint(self, message: wire.Control) -> Reports:
@@ -343,9 +325,7 @@ class GymCoordinator:
 
         Call this after `capture_checkpoint`. Each report lists the server's files.
         """
-        sync = partial(self._operate_all, "sync", self._captured[message.fence], message)
-        reports = await self._attendance.run(message.fence, sync, excuses=False)
-        return await self._fetch_files(reports)
+        return await self._operate_all("sync", self._captured[message.fence], message)
 
     async def resume_checkpoint(self, message: wire.Release) -> tuple[Timing, ...]:
         """Resume every server that was asked to pause, even if some of them fail (S6).
@@ -416,19 +396,10 @@ class GymCoordinator:
             own = placement.narrow_stage(server.kind, server.name, members, unnarrowed)
             if not own.files and placement.service_of(server.name) in carried:
                 own = evolve(own, snapshot="")  # It was absent from every save since the start.
-            report = await self._client.operate("restore", server, own)
-            if not own.among:  # Otherwise its rollouts are spread over the files of others.
-                hidden = left_out if own.files else ()
-                parts[server.name] = evolve(report, restarts=report.restarts + hidden)
-            return report
+            return await self._client.operate("restore", server, own)
 
         carried = {*map(placement.service_of, _carried)}
-        # The files may still have records of these rollouts, which the reports do not list.
-        left_out = tuple(wire.Restart(name, wire.STALE_ATTEMPT) for name in message.without)
-        parts = Reports()
-        reports = await self._call_in_order(message, stage)
-        self._attendance.stage(parts)
-        return reports
+        return await self._call_in_order(message, stage)
 
     async def take_over(self, fence: Fence) -> tuple[str, ...]:
         """Adopt a restore that another coordinator began, and return the servers' names.
@@ -459,10 +430,7 @@ class GymCoordinator:
         if not messages:
             return {}
         wait_s = next(iter(messages.values())).timeout_s
-        if operation == "drain":
-            wait_s += RELAY_WAIT_S
-        else:
-            wait_s = wait_s / 2 if operation in UNPAUSED else min(wait_s / 2, RELAY_WAIT_S)
+        wait_s = wait_s + RELAY_WAIT_S if operation == "drain" else min(wait_s / 2, RELAY_WAIT_S)
         # A silent server may be on a dead node, whose relay would hold up its whole branch.
         responsive = {name: m for name, m in messages.items() if not self._liveness.is_silent(name)}
         responsive = {n: m for n, m in responsive.items() if not self._attendance.is_suspect(n)}
@@ -492,17 +460,16 @@ class GymCoordinator:
 
         async def collect(kind: wire.Kind) -> Reports:
             names = [server.name for server in self._liveness.of(kind, message.fence)]
-            names = [name for name in names if not self._attendance.is_held(name)]
             timed = evolve(message, timeout_s=left_s())
             return await self._request_reports({name: operation_for(name) for name in names}, timed)
 
         left_s = _countdown(message.timeout_s)
         both = await gather_or_cancel({"agent": collect("agent"), "resource": collect("resource")})
-        agents = both["agent"] | self._attendance.carried(self._attendance.absent(message.fence))
+        agents = both["agent"]
         claims = [(report.continuations, report.finished) for report in agents.values()]
-        if (indexed := (claims, set(self._liveness.were_lost))) != self._indexed:
-            self._index.update(merge.continuations(agents), self._liveness.were_lost)
-            self._indexed = indexed
+        if claims != self._indexed:
+            self._index.update(merge.continuations(agents))
+            self._indexed = claims
         policies = merge.drop_false_lineage_lost(await collect("policy"))
         return both["agent"] | policies | both["resource"]
 
@@ -516,8 +483,8 @@ class GymCoordinator:
         operate, servers, reports = self._client.operate, self._client.servers, Reports()
 
         def request_for(name: str) -> P:
-            request = evolve(message, known=self._receivers[name].now)
-            return self._index.attach(name, request) if servers[name].kind == "policy" else request
+            own = evolve(message, known=self._receivers[name].now)
+            return self._index.attach(name, own) if servers[name].kind == "policy" else own
 
         def receive(name: str, report: wire.Report) -> None:
             reports[name] = expand_report(report, self._receivers[name])
@@ -526,7 +493,7 @@ class GymCoordinator:
             self._receivers[name].forget()
             self._index.forget(name)
 
-        async def request_directly(name: str) -> None:
+        async def request(name: str) -> None:
             try:
                 receive(name, await operate(operations[name], servers[name], requests[name]))
             except Refused as refusal:
@@ -537,11 +504,7 @@ class GymCoordinator:
 
         requests = {name: request_for(name) for name in operations}
         try:
-            for operation in {*operations.values()}:
-                wave = {name: requests[name] for name in requests if operations[name] == operation}
-                for name, report in (await self._relay(operation, wave)).items():
-                    receive(name, report)
-            await gather_or_cancel({n: request_directly(n) for n in requests if n not in reports})
+            await gather_or_cancel({name: request(name) for name in requests})
         finally:
             for name in requests.keys() - reports.keys():
                 forget(name)  # It is unknown what arrived, so exchange everything next time.
@@ -835,7 +798,6 @@ class GymCoordinator:
                 "unknown_server",
                 f"There is no agent server {server_name!r}. The agent servers are: {agents}.",
             )
-        self._index.expect(request.rollout_id)
         if request.expect == "recovery" and server_name in self._liveness.without_state:
             # Otherwise the server would find nothing to recover, and begin the rollout anew.
             await self._failover.catch_up()
@@ -887,7 +849,6 @@ class GymCoordinator:
                 which must be rebuilt as if their server had been lost.
         """
         self._health.published()
-        self._attendance.remember(newest.files, restored=restored)
         await self._failover.remember(newest, restored=restored, unsettled=unsettled)
 
     async def recover(self) -> Outlook:
@@ -904,25 +865,6 @@ class GymCoordinator:
         A replica is declared lost only if another one of its service responds.
         """
         return tuple(await self._liveness.declare_unreachable_lost(timeout_s, 0.0))
-
-    async def _find_silent(self, timeout_s: float) -> tuple[list[str], list[str]]:
-        """Return the silent servers whose parts can be carried, and those now declared lost.
-
-        Raises:
-            Unavailable: Another server is silent, and no replica can replace it (S16).
-        """
-        spared = self._attendance.with_part()
-        found = await gather_or_cancel(
-            {
-                "blocked": self._attendance.find_blocked(sorted(spared), timeout_s),
-                "lost": self._liveness.declare_unreachable_lost(timeout_s, 0.0, spared),
-            }
-        )
-        present = self._liveness.present().items()
-        await gather_or_cancel(
-            {n: self._client.capabilities(at, timeout_s) for n, at in present if n not in spared}
-        )
-        return found["blocked"], found["lost"]
 
     async def check_members(self, fence: Fence, timeout_s: float | None = None) -> None:
         """Check the health of the servers in a pause, and of the links between them.

@@ -11,16 +11,16 @@ import heapq
 import json
 import os
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, Protocol
+from typing import Any
 
 import httpx
 import msgspec
 from attrs import define, field, frozen
 
 from quiesce.fsm.ports.outcome import Refused, Unavailable
-from quiesce.fsm.ports.store import Fence, FileEntry
+from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import ConnectionPool, MinimalClient
 from quiesce.participants.gym.client.fan_out import FanOut
@@ -172,16 +172,6 @@ class GymServer:
         return f"{self.kind} server {self.name!r} ({redacted_url(self.url)})"
 
 
-class FileTransfer(Protocol):
-    """Copies snapshot files for servers that lack the trainer's root. It raises `Refused`."""
-
-    async def fetch(self, draft: str, files: Mapping[str, Sequence[FileEntry]]) -> None:
-        """Copy the files that each server wrote into the trainer's unpublished snapshot."""
-
-    async def send(self, server: str, snapshot: str, files: Sequence[FileEntry]) -> None:
-        """Copy files of a published snapshot into a server's own root."""
-
-
 class GymClient:
     """Makes HTTP requests to a list of servers.
 
@@ -189,7 +179,6 @@ class GymClient:
         token: The bearer token of the control routes, or None if they need none.
         run_token: The bearer token of POST /run.
         transport: A transport in place of the network, for tests. It must tolerate being closed.
-        transfer: Sends a server the snapshot files that a message tells it to read.
         fan_out: Delivers a message to many servers at once.
 
     Attributes:
@@ -208,10 +197,9 @@ class GymClient:
         run_token: str | None = None,
         transport: httpx.AsyncBaseTransport | None = None,
         retry_pauses_s: tuple[float, ...] = RETRY_PAUSES_S,
-        transfer: FileTransfer | None = None,
         fan_out: FanOut | None = None,
     ) -> None:
-        self.transfer, self._fan_out = transfer, fan_out
+        self._fan_out = fan_out
         self.servers = {server.name: server for server in _check_servers(servers)}
         self.timings = Timings()
         self.on_response: Callable[[str, str], None] = lambda _server, _instance: None
@@ -304,8 +292,6 @@ class GymClient:
         self, server: GymServer, route: str, message: Any, kind: type[T], timeout_s: float
     ) -> T:
         """POST a control message, and parse the response as `kind`."""
-        if isinstance(message, wire.Stage | recovery.Recall):
-            await self._send_files(server, message)
         body = await offload_if_long(message, lambda: _encoded(strict.write(message)))
         response = await self._request(server, "POST", route, body, timeout_s)
         return await offload_if_long(response.content, lambda: _read(kind, response, server, route))
@@ -338,17 +324,6 @@ class GymClient:
         return reply
 
     # -- sending -------------------------------------------------------------------------------
-
-    async def _send_files(self, server: GymServer, message: wire.Stage | recovery.Recall) -> None:
-        """Copy the snapshot files that a message names to a server without the trainer's root."""
-        if self.transfer is None or not message.snapshot:
-            return
-        try:
-            await self.transfer.send(server.name, message.snapshot, message.files)
-        except Refused as refusal:
-            if isinstance(message, wire.Stage) or isinstance(refusal, Unavailable):
-                raise
-            log.warning("%s", refusal.detail)  # It must still learn which servers are lost (L3).
 
     async def _request(
         self, server: GymServer, method: str, route: str, body: bytes | None, timeout_s: float

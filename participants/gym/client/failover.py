@@ -84,6 +84,9 @@ class Failover:
         if restored:
             self._sent_recalls, liveness.losses = {}, unsettled or bool(liveness.lost)
             liveness.ever_lost &= set(map(placement.service_of, liveness.lost))
+        if restored and self.logged_sessions is not None:  # They have staged what the log has.
+            for name, instance in liveness.instances.items():
+                self._sent_recalls[name] = _SentRecall(instance, (), ())
 
     async def recover(self) -> recovery.Outlook:
         """Run a new health check, have replicas load lost servers' state, and return the health.
@@ -303,7 +306,8 @@ class Failover:
         among = {*liveness.services[placement.service_of(name)]} - liveness.lost
         message = evolve(self._newest, files=files, lost=lost, among=tuple(sorted(among)))
         try:
-            await self._send_logged_sessions(server, message.among)
+            async for lines in self._logged_for(server):
+                await self.send_logged(server, recovery.Logged(lines))
             await self._client.post_for_report(server, recovery.RECALL, message, READ_TIMEOUT_S)
         except Unavailable:
             return  # the next health check finds out why
@@ -316,29 +320,27 @@ class Failover:
         self._sent_recalls[name] = _SentRecall(instance, lost, files)
 
     async def restore_logged_sessions(self) -> None:
-        """Have the tools replace their restored sessions with newer ones from the log (F14.7)."""
+        """Have the servers stage their sessions from a job's log (F14.7). Raises Refused."""
 
         async def send(server: GymServer) -> None:
-            among = {*self._liveness.services[placement.service_of(server.name)]}
-            with contextlib.suppress(Unavailable):  # It gets them in the recall after its restart.
-                await self._send_logged_sessions(
-                    server, sorted(among - self._liveness.lost), ends_restore=True
-                )
+            async for lines in self._logged_for(server):
+                message = recovery.Logged(lines, ends_restore=True)
+                await self._client.post_for_report(server, recovery.LOGGED, message, READ_TIMEOUT_S)
 
-        await gather_or_cancel({tool.name: send(tool) for tool in self._client.of("resource")})
+        await gather_or_cancel({name: send(at) for name, at in self._liveness.present().items()})
 
-    async def _send_logged_sessions(
-        self, server: GymServer, among: Sequence[str], *, ends_restore: bool = False
-    ) -> None:
-        """Send a resource server the sessions from the job's log whose home it is (F14)."""
+    async def _logged_for(self, server: GymServer) -> AsyncIterator[str]:
+        """Yield batches of the sessions in a job's log whose home this server is (F14)."""
+        service = placement.service_of(server.name)
+        among = {*self._liveness.services[service]} - self._liveness.lost
         if server.kind != "resource" or self.logged_sessions is None or server.name not in among:
             return
 
-        def is_home(rollout_id: str) -> bool:
-            return placement.home(rollout_id, among) == server.name
+        def is_home(name: str) -> bool:
+            return placement.home(name, among) == server.name
 
-        async for lines in self.logged_sessions(placement.service_of(server.name), is_home):
-            await self.send_logged(server, recovery.Logged(lines, ends_restore))
+        async for lines in self.logged_sessions(service, is_home):
+            yield lines
 
     async def send_logged(self, server: GymServer, message: recovery.Logged) -> None:
         """Send a server lines of the job's log. Raises Unavailable."""
@@ -347,7 +349,7 @@ class Failover:
         except Unavailable:
             raise
         except Refused as refusal:
-            log.warning("Some calls since the last snapshot are repeated: %s", refusal)
+            log.warning("Some logged calls are repeated: %s", refusal)
 
     def _parts(self, server: GymServer, owners: Sequence[str]) -> tuple[FileEntry, ...]:
         """Return the files in the newest snapshot that the replicas named in `owners` saved.

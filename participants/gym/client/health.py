@@ -53,7 +53,6 @@ class Liveness:
         self.update_services()
         self.lost, self.without_state, self.ever_lost = set[str](), set[str](), set[str]()
         self.losses, self.loss_count = False, 0
-        self.were_lost = set[str]()  # Servers stay in this set after they are back.
         # The /run requests, which are sent again if the server restarts.
         self.connections = CallCanceller()
         self.broken: dict[tuple[str, str], float] = {}  # when each (caller, callee) link broke
@@ -235,7 +234,6 @@ class Liveness:
         if not {*self.services[service]} - self.lost - {name}:
             return False
         self.lost.add(name)
-        self.were_lost.add(name)
         self.restarted.discard(name)
         self.ever_lost.add(service)
         self._record_state_loss(name)

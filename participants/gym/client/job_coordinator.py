@@ -14,13 +14,12 @@ from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import (
-    FileTransfer,
     GymServer,
     gather_refusals,
 )
 from quiesce.participants.gym.client.failover import LoggedSessions
 from quiesce.participants.gym.client.fan_out import FanOut
-from quiesce.participants.gym.client.policy_index import PolicyIndex
+from quiesce.participants.gym.client.health import CHECK_TIMEOUT_S
 from quiesce.participants.gym.protocol import recovery, wire
 
 COMPARE_TIMEOUT_S = 0.5
@@ -41,12 +40,11 @@ class CoordinatorSettings:
     token: str = field(repr=False)
     is_busy: Callable[[str], Awaitable[bool]] | None = None
     transport: httpx.AsyncBaseTransport | None = None
-    transfer: FileTransfer | None = None
     fan_out: FanOut | None = None
 
 
 class JobCoordinator(GymCoordinator):
-    """Adds the requests by which a job paces its rollouts, skips saves and shows its progress."""
+    """Adds the requests by which a job paces its rollouts, syncs its log and shows its progress."""
 
     def __init__(self, settings: CoordinatorSettings) -> None:
         super().__init__(
@@ -54,49 +52,53 @@ class JobCoordinator(GymCoordinator):
             settings.token,
             run_token=settings.token,
             transport=settings.transport,
-            transfer=settings.transfer,
             fan_out=settings.fan_out,
         )
         self._liveness.is_busy = settings.is_busy
         policies = [policy.name for policy in self._client.of("policy")]
-        # Tell each policy server only of its own rollouts, as all agents are quiesce's.
-        self._index = PolicyIndex(policies, by_home=True)
         self._policies = cycle(policies)
         self._quick_policy = ""
-        self._last_changed = ""
+        self._synced: dict[str, wire.Report] = {}  # the last response of each server
 
-    async def is_unchanged(self, saved: Fence) -> bool:
-        """Return whether every server promptly confirms that it is as this save found it (S7)."""
-        names = list(self._liveness.present())
-        if self._failover.writers.keys() != {*names} or any(
-            map(self._attendance.is_blocked, names)
-        ):
-            return False
-        message = wire.Control(fence=saved, label="status", timeout_s=COMPARE_TIMEOUT_S)
-        # A busy job needs only one request, to the server that had changed the last time.
-        names.sort(key=self._last_changed.__ne__)
-        for wave in names[:1], names[1:]:
-            try:
-                reports = await self._operate_all("status", wave, message)
-            except Refused:
-                return False
-            for name, report in reports.items():
-                if not report.is_unchanged:
-                    self._last_changed = name
-                    return False
-        return True
+    def allow_any_absence(self, fence: Fence, limit_s: float) -> None:
+        """Let this save continue without the servers that take longer than `limit_s`."""
+        members = self._liveness.members(fence)
+        self._attendance.begin(fence, members, min(limit_s, CHECK_TIMEOUT_S))
+
+    async def find_blocked(self, limit_s: float) -> list[str]:
+        """Return the servers that do not respond within `limit_s`."""
+        return await self._attendance.find_blocked(sorted(self._liveness.present()), limit_s)
+
+    async def sync_log(
+        self, message: recovery.SyncLog, *, is_save: bool, needs_all: bool = False
+    ) -> list[wire.Report]:
+        """Have the servers bring the log up to date, and return the last report of each.
+
+        Raises:
+            Refused: A server has failed, and the save `needs_all`.
+        """
+
+        async def sync(server: GymServer) -> None:
+            self._synced[server.name] = await self._client.post_for_report(
+                server, recovery.SYNC_LOG, message, message.timeout_s
+            )
+
+        async def sync_all() -> None:
+            servers = self._liveness.members(message.fence if is_save else None)
+            calls = {name: sync(server) for name, server in servers.items()}
+            for refusal in (await gather_refusals(calls)).values():
+                raise refusal
+
+        with contextlib.suppress(*(() if needs_all else (Refused,))):
+            await self._attendance.run(message.fence, sync_all)
+        return [self._synced[name] for name in self._liveness.present() if name in self._synced]
 
     async def count_waiting_calls(self) -> Counter[str]:
         """Add up the status counts of the agent servers that respond promptly."""
         return await self._status_counts("agent")
 
-    async def saves_partial_replies(self) -> bool:
-        """Return False if every policy server is known to save nothing of an unfinished reply."""
-        counts = await self._status_counts("policy")
-        return counts[wire.WITHOUT_TOKEN_MODE] < len(self._liveness.of("policy"))
-
     def recall_from_log(self, sessions: LoggedSessions) -> None:
-        """Send tools their logged sessions whenever they are told to read a snapshot's (F14)."""
+        """Send servers their logged sessions in each restore and recall (F14)."""
         self._failover.logged_sessions = sessions
 
     async def send_logged(self, server: str, lines: str) -> None:
@@ -105,7 +107,7 @@ class JobCoordinator(GymCoordinator):
             await self._failover.send_logged(self._client.servers[server], recovery.Logged(lines))
 
     async def restore_logged_sessions(self) -> None:
-        """Bring the tools' sessions up to the log. Call it before any run is sent (F14.7)."""
+        """Have the servers stage their logged sessions, for the restore that holds them (F14.7)."""
         await self._failover.restore_logged_sessions()
 
     async def _status_counts(self, kind: wire.Kind) -> Counter[str]:

@@ -8,6 +8,10 @@ from quiesce.participants.gym.protocol.wire import capture_key
 
 SESSION = "/session-"  # It is followed by the name of the tool.
 BLOBS = "/blobs"  # It ends the key of lines that are large, and so are read one at a time.
+LOGGED_FACT = "logged"  # A snapshot has this fact of Gym if its servers have written no parts.
+# The keys of a line's tag.
+HOME = "home"  # the name by which a session's replica is chosen, if that is not its rollout's
+HAS_RESULT = "has_result"  # It is a result from an earlier release, in place of a journal.
 
 
 def journal_key(rollout_id: str, run: int) -> str:

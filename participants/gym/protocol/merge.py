@@ -35,7 +35,7 @@ class SavedFacts:
         ledgers: Whether its policy servers saved a ledger of their calls.
         recover: The rollouts that continue as recovered runs.
         displaced: The services whose rollouts may be saved on a replica other than their home (L8).
-        carried: The age in seconds of each part that comes from an earlier snapshot (L17).
+        carried: The age in seconds of each part that 0.4.0 has linked from an earlier snapshot.
     """
 
     restarts: dict[str, str] = field(factory=dict)
@@ -230,7 +230,6 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     recover = _recoverable(reports, out)
     for name in recover:
         del out[name]
-    recover = sorted(_partly_carried(reports).union(recover) - out.keys())
     displaced = sorted(set[str]().union(*(outlook.displaced for outlook in outlooks)))
     token_counts = {
         name: sum(report.counts.get(name, 0) for report in reports.values())
@@ -240,7 +239,8 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
         **({"token_mode": token_counts} if any(token_counts.values()) else {}),
         **({"recover": recover} if recover else {}),
         **({"displaced": displaced} if displaced else {}),
-        **facts_for_controller(reports, outlooks),
+        "_losses": any(outlook.losses for outlook in outlooks),
+        "_runs": _runs(reports),
         **forecast.facts(report.counts for report in reports.values()),
         **_totals(reports, out),
         "restarts": out,
@@ -281,7 +281,7 @@ class CommitMerger:
 
 
 def _is_regular(reports: Reports, facts: Mapping[str, Any]) -> bool:
-    return not (any(map(facts.get, ("restarts", "recover", "carried"))) or _is_aligning(reports))
+    return not (any(map(facts.get, ("restarts", "recover"))) or _is_aligning(reports))
 
 
 def _updated(
@@ -305,32 +305,6 @@ def _updated(
         for name in gone:
             facts[key].pop(name, None)
     return facts | _totals(reports, {})
-
-
-def facts_for_controller(reports: Reports, outlooks: Sequence[Outlook]) -> dict[str, Any]:
-    """Return the facts of a save that the controller needs for its cut."""
-    facts = {"_losses": any(outlook.losses for outlook in outlooks), "_runs": _runs(reports)}
-    return facts | ({"carried": ages} if (ages := carried(reports)) else {})
-
-
-def carried(reports: Reports) -> dict[str, float]:
-    """Return the age in seconds of each part that comes from an earlier snapshot (L17)."""
-    return {
-        name: report.carried_ms / 1000
-        for name, report in reports.items()
-        if report.carried_ms is not None
-    }
-
-
-def _partly_carried(reports: Reports) -> set[str]:
-    """Return the unfinished rollouts whose journal or session is older than the rest of them.
-
-    Equal revisions do not prove that the two belong to one history. A recovered run checks that.
-    """
-    names = set[str]()
-    for server in carried(reports):
-        names.update(map(_NAME, reports[server].continuations), reports[server].revisions)
-    return names.intersection(map(_NAME, continuations(reports))) if names else names
 
 
 def _runs(reports: Reports) -> dict[str, tuple[str, int] | None]:

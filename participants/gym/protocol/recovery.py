@@ -5,10 +5,11 @@ from __future__ import annotations
 from attrs import field, frozen
 
 from quiesce.fsm.ports.store import FileEntry
-from quiesce.participants.gym.protocol.wire import EXPECT_REVISION, PREFIX, REQUEST
+from quiesce.participants.gym.protocol.wire import EXPECT_REVISION, PREFIX, REQUEST, Control
 
 RECALL = f"{PREFIX}/recall"  # optional: without it, rollouts start over
-LOGGED = f"{PREFIX}/logged"  # only on the servers of a job that has a log
+LOGGED = f"{PREFIX}/logged"  # only on the servers of a job
+SYNC_LOG = f"{PREFIX}/sync-log"  # takes the place of `commit` on those servers
 LINKS = f"{PREFIX}/links"  # optional: without it, a broken link looks like a slow call
 INVENTORY = f"{PREFIX}/inventory"  # optional: without it, a missed `retire` is never repeated
 DATA_PLANE = "the data plane"  # in `Links`; no server can have this name
@@ -89,14 +90,25 @@ class Recall:
 
 @frozen
 class Logged:
-    """Cache these lines of a job's log, which have sessions or save points (F14).
+    """Take these lines of a job's log, which have sessions or save points (F14).
 
     Attributes:
-        ends_restore: No run has been sent yet, so they replace the restored ones that are older.
+        ends_restore: They are staged for the restore in progress, and not cached for a recovery.
     """
 
     lines: str = field(repr=False)
     ends_restore: bool = False
+
+
+@frozen(kw_only=True)
+class SyncLog(Control):
+    """Append to the job's log whatever it still lacks, and report what a crash would cost.
+
+    Attributes:
+        states: The digests of the sandbox states outside the log that its lines refer to.
+    """
+
+    states: tuple[str, ...] = ()
 
 
 @frozen

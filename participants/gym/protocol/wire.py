@@ -487,7 +487,6 @@ class WireReport:
 # Released trainers refuse unknown keys in a report, so these fields travel as counts. For each:
 # the count's name, the field's type, and the value that a missing count stands for.
 _SENT_AS_COUNTS: Mapping[str, tuple[str, type, object]] = {
-    "is_unchanged": ("unchanged", bool, False),
     "can_capture": ("captures", bool, False),
     "has_ledger": ("ledgers", bool, None),
     "delays_shutdown": ("delays_shutdown", bool, False),
@@ -501,23 +500,18 @@ class Report(WireReport):
     """A report as servers and coordinators use it. Only its `WireReport` is sent.
 
     Attributes:
-        is_unchanged: After status, whether the save of the message's fence is current (S7).
         can_capture: After prepare, whether the server supports `capture` and `sync` (H23).
         has_ledger: After capture, whether its files will include a ledger.
         delays_shutdown: After resume, whether the server can wait for a save after SIGTERM (S21).
         runs_aligning: The saved branches whose sessions do not match their journals yet.
         runs_in_tools: After the drain of a weight update, the runs that are still calling a tool.
-        carried_ms: The age of a part that comes from an earlier snapshot. The coordinator sets it,
-            and it is never sent (L17).
     """
 
-    is_unchanged: bool = False
     can_capture: bool = False
     has_ledger: bool | None = None
     delays_shutdown: bool = False
     runs_aligning: int = 0
     runs_in_tools: int = 0
-    carried_ms: int | None = None
 
     @classmethod
     def from_wire(cls, sent: WireReport) -> Report:
@@ -530,7 +524,6 @@ class Report(WireReport):
 
     def to_wire(self) -> WireReport:
         values = asdict(self, recurse=False)
-        del values["carried_ms"]
         counts = values["counts"] = dict(self.counts)
         for name, (key, _, missing) in _SENT_AS_COUNTS.items():
             if (value := values.pop(name)) != missing:

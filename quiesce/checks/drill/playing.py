@@ -125,7 +125,7 @@ class Drill:
         self._engine = await runtime.open(self._rl)
         await runtime.launcher.start()
         await runtime.restore(self._engine, if_none="start")
-        await self._stack.enter_async_context(runtime.writing_ahead(self._engine, self._rl.log))
+        await self._stack.enter_async_context(runtime.writing_ahead(self._engine, self._rl))
 
     async def stop(self) -> None:
         await self._stack.aclose()

@@ -8,10 +8,11 @@ from collections.abc import AsyncIterator
 
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
-from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.log_participant import LogPart
+from quiesce.storage.folder.store import FolderStore, root_key_of
 
 
-def queue_part(data_plane: object, cluster: RayCluster | None) -> DataPlanePart:
+def queue_part(data_plane: object, store: FolderStore, cluster: RayCluster | None) -> LogPart:
     """Return the participant that saves `Job(data_plane=...)`. Raises ValueError."""
     wrong_type = ValueError(
         "data_plane must be what start() or connect() of quiesce.transfer_queue returns, or a "
@@ -19,6 +20,7 @@ def queue_part(data_plane: object, cluster: RayCluster | None) -> DataPlanePart:
     )
     if "transfer_queue" not in sys.modules:
         raise wrong_type
+    from quiesce.participants.transfer_queue.logged import QueueLogPart, QueueLogPlane
     from quiesce.participants.transfer_queue.participant import TransferQueue, TransferQueueRows
     from quiesce.participants.transfer_queue.plane import TransferQueuePlane
 
@@ -38,7 +40,7 @@ def queue_part(data_plane: object, cluster: RayCluster | None) -> DataPlanePart:
             "TransferQueue's own checkpoint needs a folder that all nodes share. Pass the plane "
             "itself as data_plane, or pass cluster=RayCluster(shared_folder=True)."
         )
-    return part
+    return QueueLogPart(QueueLogPlane(store.root, part.plane, root_key_of(store)), part)
 
 
 @contextlib.asynccontextmanager

@@ -6,19 +6,22 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Iterable
+from functools import partial
+from http import HTTPStatus
 from typing import Any
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from starlette.requests import Request
+from starlette.responses import Response
 
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.jobs.cluster.rows import Appender, view_of
-from quiesce.jobs.errors import JobError
-from quiesce.jobs.launching.launcher import LogOutOfReach
 from quiesce.participants.gym.client.client import cancel_all
 from quiesce.participants.gym.client.ray_handle import RemoteActor
+from quiesce.servers.http.asgi import serve_non_http
 from quiesce.storage.parts.shared_log import LogWriter
-from quiesce.util.daemons import to_daemon
+from quiesce.util.daemons import SerialDaemonExecutor, to_daemon
 from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
 
@@ -28,7 +31,7 @@ ADMIT_EVERY_S = 1.0
 class AppenderActor:
     """The trainer's handle on the appender, which Ray restarts whenever it dies."""
 
-    def __init__(self, writer: LogWriter | None, node: str, runtime_env: object) -> None:
+    def __init__(self, writer: LogWriter, node: str, runtime_env: object) -> None:
         actor_class: Any = ray.remote(Appender)
         self.handle = actor_class.options(
             num_cpus=0,  # A head often has none.
@@ -42,25 +45,13 @@ class AppenderActor:
         self._changed = asyncio.Event()
         self._admitting = asyncio.create_task(self._keep_admitting())
 
-    async def check(self) -> None:
-        """Wait until the appender runs. Raises `LogOutOfReach` or, without a log, `JobError`."""
-        error_class = JobError if self._writer is None else LogOutOfReach
-        try:
-            if self._writer is None:
-                await self._remote.admit(())
-                return
-            # The job's folder is created later, when it is locked.
-            existing = filter(os.path.exists, self._writer.folder.parents)
-            folder = await to_daemon(next, existing)
-            if await self._remote.sees(folder, await to_daemon(view_of, folder)):
-                return
-            why = "it has another user or file system"
-        except (Unavailable, OSError) as error:
-            why = str(error)
-        raise error_class(
-            f"A Ray actor on the driver's node cannot write the job's tokens ({why}). Run the "
-            "driver as Ray's user, and in its container."
-        )
+    async def sees_log(self) -> bool:
+        """Wait until the appender runs, and return whether it has the trainer's user and files."""
+        # The job's folder is created later, when it is locked.
+        folder = await to_daemon(next, filter(os.path.exists, self._writer.folder.parents))
+        with contextlib.suppress(Unavailable, OSError):
+            return bool(await self._remote.sees(folder, await to_daemon(view_of, folder)))
+        return False
 
     def admit(self, relays: Iterable[str]) -> None:
         self._relays = list(relays)
@@ -85,3 +76,28 @@ class AppenderActor:
             await cancel_all([self._admitting])
         finally:
             ray.kill(self.handle)
+
+
+class AppenderApp:
+    """The appender as an ASGI app of the trainer, if no Ray actor can write the job's folder."""
+
+    def __init__(self, writer: LogWriter) -> None:
+        self._appender = Appender(writer)
+        self._thread = SerialDaemonExecutor()
+
+    def admit(self, relays: Iterable[str]) -> None:
+        self._thread.submit(self._appender.admit, list(relays))
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] != "http":
+            await serve_non_http(scope, receive, send, partial(asyncio.sleep, 0))
+            return
+        batch = await Request(scope, receive).body()
+        try:
+            is_written = await asyncio.wrap_future(
+                self._thread.submit(self._appender.append, batch)
+            )
+            response = Response(status_code=HTTPStatus.OK if is_written else HTTPStatus.CONFLICT)
+        except OSError as error:
+            response = Response(str(error), HTTPStatus.INSUFFICIENT_STORAGE)
+        await response(scope, receive, send)

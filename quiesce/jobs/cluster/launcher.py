@@ -10,28 +10,24 @@ import asyncio
 import contextlib
 import os
 import secrets
-import shutil
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self, cast
 
 import ray
-from attrs import define, evolve, field
+from attrs import define, evolve, field, frozen
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from quiesce.engine.engine import Engine
 from quiesce.engine.preemption import Notice, ray_drain
-from quiesce.fsm.ports.outcome import SnapshotRejected, Unavailable
-from quiesce.fsm.ports.store import Store
+from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.jobs.cluster import nodes
-from quiesce.jobs.cluster.appender import AppenderActor
+from quiesce.jobs.cluster.appender import AppenderActor, AppenderApp
 from quiesce.jobs.cluster.network import JobNetwork, ServerAddress
-from quiesce.jobs.cluster.parts import ClusterGym
 from quiesce.jobs.cluster.relay import Relay, RelayDirectory, RelaySettings, actor_name
 from quiesce.jobs.cluster.settings import RayCluster
-from quiesce.jobs.cluster.transfer import RelayConnection, RelayTransfer
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching import loaded_code
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
@@ -40,8 +36,8 @@ from quiesce.jobs.launching.servers import (
     TRAINER,
     ServerSpec,
     placeholder_url,
+    queue_factory_of,
     server_at,
-    sink_factory_of,
 )
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.plane import CaptureSink
@@ -49,12 +45,8 @@ from quiesce.participants.gym.client.client import GymServer, cancel_all
 from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
 from quiesce.participants.gym.client.ray_handle import RemoteActor
-from quiesce.participants.gym.participant import Gym, JobGym
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.servers.http.listening import serving
-from quiesce.servers.policy.sink import receiver
-from quiesce.storage.folder.store import FolderStore
-from quiesce.storage.parts.transfer import CACHES, FileCache
 from quiesce.util.daemons import to_daemon
 from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
@@ -71,6 +63,12 @@ RESPONSE_TIMEOUT_S = 5.0
 STOP_TIMEOUT_S = 10.0
 REACH_TIMEOUT_S = 120.0
 HAND_OVER_S = 60.0
+
+
+@frozen(eq=False)
+class RelayConnection:
+    id: str
+    relay: Relay
 
 
 @define(eq=False)
@@ -102,15 +100,9 @@ class _Shard:
 
 
 class RayLauncher(Launcher):
-    """Runs the servers of a job on a Ray cluster.
+    """Runs the servers of a job on a Ray cluster."""
 
-    Attributes:
-        transfer: Moves their snapshot files, unless they have a shared folder.
-    """
-
-    def __init__(
-        self, cluster: RayCluster, specs: Sequence[ServerSpec], root: Path, store: Store
-    ) -> None:
+    def __init__(self, cluster: RayCluster, specs: Sequence[ServerSpec], root: Path) -> None:
         self.root = root
         self._cluster = cluster
         self._specs = specs
@@ -119,7 +111,7 @@ class RayLauncher(Launcher):
         shared_root = root if cluster.shared_folder else None
         self._settings = RelaySettings(token, cluster.scratch, shared_root, variables, sys.argv)
         self._shards = list[_Shard]()
-        self._appender: AppenderActor | None = None
+        self._appender: AppenderActor | AppenderApp | None = None
         self._addresses, self._connections = (
             dict[str, ServerAddress](),
             dict[str, RelayConnection](),
@@ -128,15 +120,11 @@ class RayLauncher(Launcher):
         self._version = self._sent_version = 0  # of the table of addresses
         self._sending, self._resizing, self._handing_over = (asyncio.Lock() for _ in range(3))
         self._actor_class: Any = ray.remote(Relay)
-        self.transfer = None if shared_root else RelayTransfer(self._connection_to, root, store)
-        if isinstance(store, FolderStore):
-            store.reported_parts = frozenset({Gym.name})
         settings = CoordinatorSettings(
             servers=[_gym_server(spec) for spec in specs],
             token=token,
             is_busy=lambda name: self._connection_to(name).relay.is_busy(name),
             transport=self._network.transport(server_at),
-            transfer=self.transfer,
             fan_out=FanOut(self._relay_of, RelayDirectory().forward),
         )
         self.gym = JobCoordinator(settings)
@@ -146,21 +134,25 @@ class RayLauncher(Launcher):
         """Join the cluster, and stop all servers after the block. `sink` gets captured tokens."""
         await to_daemon(nodes.connect, self._cluster.address, self.root)
         self._own_node = ray.get_runtime_context().get_node_id()
-        self._writer = sink.writer if isinstance(sink, LogDataPlane) else None
+        writer = cast("LogDataPlane", sink).writer
         async with contextlib.AsyncExitStack() as stack:
             url = ""  # Servers admit the trainer because it is in the table, even without a port.
-            if (factory := sink_factory_of(sink)) is None:
-                app = self._network.guard(TRAINER, receiver(sink, self._settings.token))
+            runtime_env = self._cluster.actor_options.get("runtime_env")
+            self._appender = actor = AppenderActor(writer, self._own_node, runtime_env)
+            stack.push_async_callback(actor.stop)
+            self._settings = evolve(self._settings, queue=queue_factory_of(sink))
+            if await actor.sees_log():
+                self._settings = evolve(self._settings, appender=actor.handle)
+            else:
+                log.warning(
+                    "A Ray actor on the driver's node cannot write to the job's folder, so "
+                    "rollouts wait whenever the driver is blocked. Run the driver as Ray's user, "
+                    "and in its container."
+                )
+                self._appender = AppenderApp(writer)
+                app = self._network.guard(TRAINER, self._appender)
                 listener = serving(app, 0, ray.util.get_node_ip_address())
                 url = await stack.enter_async_context(listener)
-            else:
-                runtime_env = self._cluster.actor_options.get("runtime_env")
-                appender = AppenderActor(self._writer, self._own_node, runtime_env)
-                stack.push_async_callback(appender.stop)
-                await appender.check()
-                self._appender = appender
-                queue = factory if self._writer is None else None
-                self._settings = evolve(self._settings, appender=self._appender.handle, queue=queue)
             self._addresses = {TRAINER: ServerAddress(TRAINER, url)}
             try:
                 yield self
@@ -174,7 +166,6 @@ class RayLauncher(Launcher):
         Raises:
             JobError: A server cannot start, or the trainer cannot reach it.
         """
-        await to_daemon(shutil.rmtree, self.root / CACHES, True)  # A killed trainer leaves them.
         await self._add(self._specs)
         try:
             await self.gym.until_up(REACH_TIMEOUT_S)
@@ -182,25 +173,8 @@ class RayLauncher(Launcher):
             advice = "The nodes must accept each other's connections on all TCP ports."
             raise JobError(f"{error.detail}. {advice}") from error
 
-    def participant(self, loaded_step: int | None) -> JobGym:
-        # Other planes than the log are read in the pause, and need the checked reports by then.
-        kind = JobGym if self._writer is None else ClusterGym
-        fetch_saved = None if self.transfer is None else self.transfer.fetch_saved
-        return kind(self.gym, fetch_saved, loaded_step)
-
     async def notices(self) -> list[Notice]:
         return [await to_daemon(ray_drain)]
-
-    async def read[T](self, engine: Engine, reader: Callable[[Path], Awaitable[T]]) -> T:
-        """Return `reader(root)`, after downloading files that nodes sent to a bucket, if needed."""
-        try:
-            return await reader(self.root)
-        except SnapshotRejected:
-            if self.transfer is None:
-                raise
-        async with engine.exclusive("download"):  # The next snapshot would lack them again.
-            await self.transfer.complete_newest()
-            return await reader(self.root)
 
     # -- planned changes -----------------------------------------------------------------------
 
@@ -285,7 +259,7 @@ class RayLauncher(Launcher):
             await self.gym.until_up(limit_s / 2)
         replacements = await self.gym.stand_ins(names, min(RESPONSE_TIMEOUT_S, limit_s / 4))
         await self.gym.stay(names)
-        # A server without a replica elsewhere gets its state back from the snapshot.
+        # A server without a replica elsewhere gets its state back from the log.
         if replaceable := [name for name in names if replacements.get(name)]:
             await engine.hand_over(*replaceable, seconds=limit_s)
         else:
@@ -363,7 +337,7 @@ class RayLauncher(Launcher):
         relay_id, options = secrets.token_hex(8), self._actor_options(shard, usable)
         actor = self._actor_class.options(name=actor_name(relay_id), **options).remote()
         relay = cast("Relay", RemoteActor(actor, f"the relay of {shard.names[-1]}"))
-        connection = RelayConnection(relay_id, relay, FileCache(self.root, relay_id))
+        connection = RelayConnection(relay_id, relay)
         try:
             shard.node, shard.addresses = await relay.open(relay_id, shard.specs, self._settings)
             shard.connection = connection
@@ -377,7 +351,6 @@ class RayLauncher(Launcher):
                         await asyncio.wait_for(self._add_loaded_code(relay.stop()), STOP_TIMEOUT_S)
             finally:
                 ray.kill(actor)
-                await to_daemon(connection.cache.remove)
 
     async def _add_loaded_code(self, report: Awaitable[dict[str, LoadedFile]]) -> None:
         await to_daemon(loaded_code.add_from_node, self.root / loaded_code.FILE, await report)

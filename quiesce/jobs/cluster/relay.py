@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import os
-import shutil
 import socket
 import sys
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import httpx
 import ray
 from attrs import field, frozen
 
-from quiesce.fsm.ports.store import FileEntry
 from quiesce.jobs.cluster import rows
 from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
 from quiesce.jobs.errors import JobError
@@ -26,23 +23,22 @@ from quiesce.jobs.launching import loaded_code
 from quiesce.jobs.launching.interpreter import InterpreterSettings
 from quiesce.jobs.launching.loaded_code import LoadedFile
 from quiesce.jobs.launching.local_launcher import SupervisorProcess
-from quiesce.jobs.launching.servers import ServerContext, ServerSpec, SinkFactory, placeholder_url
+from quiesce.jobs.launching.servers import (
+    TRAINER,
+    ServerContext,
+    ServerSpec,
+    SinkFactory,
+    placeholder_url,
+)
 from quiesce.jobs.workers import worker_monitor
 from quiesce.participants.gym.client import fan_out, tls
 from quiesce.participants.gym.client.connections import MinimalClient
-from quiesce.participants.gym.client.failover import READ_TIMEOUT_S
 from quiesce.participants.gym.client.ray_handle import RemoteActor
 from quiesce.sandboxes.backends.port import SandboxError
 from quiesce.sandboxes.backends.scratch import LockedFolder, Scratch
-from quiesce.storage.bucket.tails import Tail
-from quiesce.storage.format import names
-from quiesce.storage.parts.transfer import ByteRange, FileCache
 from quiesce.util import open_files
 from quiesce.util.daemons import to_daemon
 from quiesce.util.secrets import bearer
-
-if TYPE_CHECKING:
-    from quiesce.storage.bucket.direct import BucketAddress
 
 POLL_S = 0.05
 CODE_POLL_S = 0.2
@@ -55,7 +51,7 @@ class RelaySettings:
     Attributes:
         shared_root: The trainer's root if the nodes have it too, and otherwise None.
         argv: The trainer's command line, which its script may parse when a worker imports it.
-        appender: The handle of the `Appender`, unless the data plane is in the trainer's memory.
+        appender: The handle of the `Appender`, or None if it is in the trainer's process.
         queue: How policy servers open the job's TransferQueue, if it has one.
     """
 
@@ -89,7 +85,7 @@ class RelayDirectory:
 
 
 class Relay:
-    """Runs servers under a supervisor process, and sends and receives their snapshot files.
+    """Runs servers under a supervisor process, and forwards their lines to the log.
 
     The trainer calls `open`, `set_addresses` and `start`, in that order.
     """
@@ -98,7 +94,6 @@ class Relay:
         self._stack = contextlib.AsyncExitStack()
         self._table_version = -1
         self._sent_code_bytes = 0
-        self._in_use_until_s: dict[str, float] = {}  # by received snapshot
         self._failures = asyncio.Queue[OSError]()
         self._directory = RelayDirectory()
 
@@ -115,26 +110,25 @@ class Relay:
         self._root.mkdir(0o700)
         self._code_list = folder.path / loaded_code.FILE
         self._code_list.touch(0o600)
-        self._cache = FileCache(self._root, relay_id)
         self._network = NodeNetwork(folder.path, relay_id, settings.token)
         self._clients = {
             spec.name: MinimalClient(self._network.transport_to(spec.name), bearer(settings.token))
             for spec in specs
         }
         unused = NodeNetwork(folder.path, relay_id, settings.token)  # A used one cannot be pickled.
-        sink_factory = None
+        append = self._append_in_trainer(settings.token)
         if settings.appender is not None:
-            appender = RemoteActor(settings.appender, "the appender")
-            forwarder = rows.RowForwarder(relay_id, appender.append)
-            await self._stack.enter_async_context(forwarder.listening(folder.path))
-            sink_factory = partial(rows.open_sink, folder.path, settings.queue)
+            append = RemoteActor(settings.appender, "the appender").append
+        forwarder = rows.RowForwarder(relay_id, append)
+        await self._stack.enter_async_context(forwarder.listening(folder.path))
         context = ServerContext(
             settings.shared_root or self._root,
             unused,
             settings.token,
             has_private_root=settings.shared_root is None,
             is_on_cluster=True,
-            sink_factory=sink_factory,
+            sink_factory=partial(rows.open_log, folder.path),
+            queue_factory=settings.queue,
             locate=None if settings.queue is None else unused.relay_of,
             loaded_code=self._code_list,
         )
@@ -146,6 +140,20 @@ class Relay:
         return ray.get_runtime_context().get_node_id(), {
             name: ServerAddress(relay_id, f"{origin}:{port}") for name, port in self._ports.items()
         }
+
+    def _append_in_trainer(self, token: str) -> Callable[[bytes], Awaitable[bool]]:
+        client = MinimalClient(self._network.transport_to(TRAINER), bearer(token))
+
+        async def append(batch: bytes) -> bool:
+            try:
+                response = await client.request("POST", placeholder_url(TRAINER), batch)
+            except httpx.TransportError:
+                return False
+            if response.status_code == httpx.codes.INSUFFICIENT_STORAGE:
+                raise OSError(response.content.decode())
+            return response.status_code == httpx.codes.OK
+
+        return append
 
     def _reserve_port(self) -> int:
         """Bind a free port without listening, so that it stays free while its server restarts."""
@@ -208,66 +216,6 @@ class Relay:
         url = placeholder_url(server) + wave.route
         response = await self._clients[server].request("POST", url, body, **wave.headers)
         return response.status_code, response.content
-
-    # -- from the servers to the bucket --------------------------------------------------------
-
-    async def open_bucket(self, address: BucketAddress) -> None:
-        """Connect to the trainer's bucket with this node's credentials, or raise."""
-        self._uploader = await to_daemon(address.open, self._root)
-
-    async def upload(self, draft: str, tails: Mapping[str, Tail]) -> None:
-        """Upload new bytes of a save, which are given by the names of their objects."""
-        await to_daemon(self._uploader.upload, draft, tails)
-
-    # -- from the servers to the trainer -------------------------------------------------------
-
-    async def offer(
-        self, draft: str, files: Sequence[FileEntry], ranges: Sequence[ByteRange]
-    ) -> list[bytes]:
-        """Retain a save's files in place of earlier saves', and return these ranges of them."""
-
-        def work() -> list[bytes]:
-            self._cache.add_from(draft, files)
-            self._cache.retain(files)
-            self._remove_unused_folders(draft)
-            return self._cache.read(draft, ranges)
-
-        return await to_daemon(work)
-
-    async def read(self, draft: str, ranges: Sequence[ByteRange]) -> list[bytes]:
-        """Return further ranges of a save's files."""
-        return await to_daemon(self._cache.read, draft, ranges)
-
-    # -- from the trainer to the servers -------------------------------------------------------
-
-    async def receive(
-        self,
-        snapshot: str,
-        files: Sequence[FileEntry],
-        ranges: Sequence[ByteRange],
-        pieces: Sequence[bytes],
-    ) -> list[ByteRange]:
-        """Store pieces of a snapshot's files, and return the ranges to send next.
-
-        If none are left, the files are in place for the servers to read.
-        """
-
-        def work() -> list[ByteRange]:
-            self._cache.store(ranges, pieces)
-            if not (missing := self._cache.missing(files)):
-                self._in_use_until_s[snapshot] = time.monotonic() + READ_TIMEOUT_S
-                (self._root / snapshot).mkdir(0o700, exist_ok=True)
-                self._cache.link_into(snapshot, files)
-            return missing
-
-        return await to_daemon(work)
-
-    def _remove_unused_folders(self, draft: str) -> None:
-        """Delete the drafts before this one, and the snapshots that no server can be reading."""
-        for name in os.listdir(self._root):
-            is_older = names.is_draft(name) and (len(name), name) < (len(draft), draft)
-            if is_older or self._in_use_until_s.get(name, math.inf) < time.monotonic():
-                shutil.rmtree(self._root / name, ignore_errors=True)
 
 
 def _claim_folder(parent: str | None, name: str) -> LockedFolder:

@@ -19,8 +19,6 @@ from msgspec import msgpack
 
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.participants.data_plane.log_sink import LogSink
-from quiesce.participants.data_plane.packed import PackedRow, SharedPrefix, put_capture
-from quiesce.participants.data_plane.plane import CaptureSink, Row
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.appender import GroupCommit
 from quiesce.storage.parts.shared_log import LogWriter
@@ -42,12 +40,9 @@ def view_of(folder: Path) -> tuple[int, ...]:
 
 
 class Appender:
-    """The Ray actor on the trainer's node that writes the relays' batches, one at a time.
+    """The Ray actor on the trainer's node that writes the relays' batches, one at a time."""
 
-    A job with TransferQueue has no `writer`. Its batches are empty, and only request admission.
-    """
-
-    def __init__(self, writer: LogWriter | None) -> None:
+    def __init__(self, writer: LogWriter) -> None:
         self._writer = writer
         self._last_batch: dict[str, int] = {}  # by admitted relay
 
@@ -65,8 +60,7 @@ class Appender:
         if relay not in self._last_batch or number <= self._last_batch[relay]:
             return False
         self._last_batch[relay] = number
-        if self._writer is not None:
-            self._writer.append(lines)
+        self._writer.append(lines)
         return True
 
 
@@ -142,25 +136,9 @@ class RelayClient:
             self._streams = None
 
 
-class _AdmittedSink:
-    """Writes to a sink directly, each time after the appender has admitted this server's relay."""
-
-    def __init__(self, sink: CaptureSink, relay: RelayClient) -> None:
-        self._sink = sink
-        self._admission = GroupCommit(relay.append)
-
-    async def put(self, key: str, row: Row) -> None:
-        await self.put_capture(key, row, None)
-
-    async def put_capture(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
-        await self._admission(())
-        await put_capture(self._sink, key, row, base)
-
-
-def open_sink(folder: Path, queue: Callable[[str], CaptureSink] | None, server: str) -> CaptureSink:
-    """Return the sink of a server whose relay listens in `folder`: `queue`, or the row log."""
-    relay = RelayClient(folder, server)
-    return LogSink(relay.append) if queue is None else _AdmittedSink(queue(server), relay)
+def open_log(folder: Path, server: str) -> LogSink:
+    """Return the row log for a server whose relay listens in `folder`."""
+    return LogSink(RelayClient(folder, server).append)
 
 
 @contextlib.contextmanager

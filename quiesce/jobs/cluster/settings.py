@@ -32,10 +32,10 @@ class RayCluster:
         cpus_per_worker: The CPUs to reserve in Ray for each agent worker.
         actor_options: Ray's options for the actor that runs one node's servers, such as
             `resources`, `label_selector` or `runtime_env`.
-        scratch: A folder on each node's own disk, for snapshot files on their way to the trainer.
+        scratch: A folder on each node's own disk, for its servers' sockets and working files.
             The default is the node's temporary folder.
-        shared_folder: Whether all nodes have the job's folder, at the trainer's path. Servers then
-            write to it directly.
+        shared_folder: Whether all nodes have the job's folder, at the trainer's path. Forkable
+            sandboxes need that.
 
     Raises:
         ValueError: An attribute is invalid.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Self
 
@@ -12,13 +12,8 @@ from quiesce.engine.engine import Engine
 from quiesce.engine.preemption import Notice
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
-from quiesce.participants.gym.participant import JobGym
 
 START_TIMEOUT_S = 1800.0  # a tool may load a model; a server that fails is reported at once
-
-
-class LogOutOfReach(Exception):
-    """A launcher's processes cannot write to the row log in the trainer's folder."""
 
 
 class Launcher(ABC):
@@ -44,10 +39,6 @@ class Launcher(ABC):
             JobError: A server cannot start.
         """
 
-    def participant(self, loaded_step: int | None) -> JobGym:
-        """Return the participant that saves and restores the servers."""
-        return JobGym(self.gym, loaded_step=loaded_step)
-
     async def notices(self) -> list[Notice]:
         """Return the platform's own notices that the trainer is about to be stopped."""
         return []
@@ -56,10 +47,6 @@ class Launcher(ABC):
     async def maintaining(self, _engine: Engine, /) -> AsyncIterator[None]:
         """Move servers off hosts that are about to shut down, while the block runs."""
         yield
-
-    async def read[T](self, _engine: Engine, reader: Callable[[Path], Awaitable[T]], /) -> T:
-        """Return `reader(root)`, after fetching any files of the newest snapshot that it needs."""
-        return await reader(self.root)
 
     async def resize(self, _engine: Engine, _workers: int, /) -> None:
         """Change the number of agent servers. Raises ValueError if this launcher cannot."""

@@ -30,6 +30,7 @@ from quiesce.jobs.launching.servers import (
     ServerContext,
     ServerSpec,
     placeholder_url,
+    queue_factory_of,
     sink_factory_of,
 )
 from quiesce.jobs.launching.unix_sockets import UnixSockets
@@ -84,6 +85,7 @@ class LocalLauncher(Launcher):
                 token,
                 is_interactive=self._is_interactive,
                 sink_factory=sink_factory_of(sink),
+                queue_factory=queue_factory_of(sink),
                 loaded_code=self._loaded_code,
             )
             if context.sink_factory is None:

@@ -7,10 +7,11 @@ The trainer runs no server, so each builder imports its own. The supervisor has 
 
 from __future__ import annotations
 
+import enum
 import logging
 import operator
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -83,8 +84,9 @@ class ServerContext:
         has_private_root: Whether `root` is on the server's own disk, instead of the trainer's.
         is_interactive: Whether a server may read the terminal, and wait in a debugger at will.
         supervision: For an agent or resource server, what it shares with its supervisor.
-        sink_factory: How policy servers write to the data plane. With None, they send their rows
-            to the trainer.
+        sink_factory: How servers open the job's row log. With None they have none, and policy
+            servers send their rows to the trainer.
+        queue_factory: How policy servers open the job's TransferQueue, if it has one.
         locate: Returns where a server runs. It is needed if the data plane cannot refuse the rows
             of a policy server that has been replaced.
         create: Creates a server from its class and its settings. A drill substitutes its own.
@@ -98,7 +100,8 @@ class ServerContext:
     is_on_cluster: bool = False
     is_interactive: bool = False
     supervision: tuple[ActivityRecord, Findings] | None = None
-    sink_factory: SinkFactory | None = None
+    sink_factory: Callable[[str], LogSink] | None = None
+    queue_factory: SinkFactory | None = None
     locate: Callable[[str], object] | None = None
     create: Callable[[Any, Any], Any] = operator.call
     loaded_code: Path | None = None
@@ -109,27 +112,40 @@ class ServerContext:
             "root": self.root,
             "token": self.token,
             "has_private_root": self.has_private_root,
-            "saves_often": True,
         }
 
     def open_sink(self, server: str) -> CaptureSink:
         """Return the sink for the tokens that this policy server captures."""
-        if self.sink_factory is not None:
-            return self.sink_factory(server)
+        if (row_log := self.open_log(server)) is not None:
+            row_log.queue = self.queue_factory(server) if self.queue_factory else None
+            return row_log
         from quiesce.servers.policy.sink import HttpSink
 
         inner = self.network.transport_to(TRAINER)
         return HttpSink(f"http://{TRAINER}", self.token, timeout_s=SINK_TIMEOUT_S, inner=inner)
 
     def open_log(self, server: str) -> LogSink | None:
-        """Return the job's row log, or None if this host cannot reach it."""
-        sink = self.open_sink(server)
-        return sink if isinstance(sink, LogSink) else None
+        """Return the job's row log, or None if these servers are never saved."""
+        return self.sink_factory(server) if self.sink_factory else None
 
 
-def sink_factory_of(plane: CaptureSink) -> SinkFactory | None:
+def sink_factory_of(plane: CaptureSink | None) -> Any:
     """Return how other processes write to this plane, or None if it is in the trainer's memory."""
     return getattr(plane, "_sink_factory", None)
+
+
+def queue_factory_of(plane: CaptureSink) -> Any:
+    """Return how other processes write to this plane's TransferQueue, or None if it has none."""
+    return sink_factory_of(getattr(plane, "queue", None))
+
+
+class ServerState(enum.Enum):
+    """When a server's state reaches the job's log (F14)."""
+
+    LOGGED = enum.auto()  # with each call
+    MEMORY = enum.auto()  # in each save, because a sandbox's memory is large
+    SHARED = enum.auto()  # in a save that holds all servers; the log says who uses it afterwards
+    SHARED_BY_ALL = enum.auto()  # the same, but any rollout may have changed it afterwards
 
 
 @frozen
@@ -144,7 +160,7 @@ class ServerSpec:
         environment: Variables to set in that process first.
         model_access: How the clients in that process get the model's key, if they should.
         masked_key: The model's key, to mask in results and errors.
-        logs_journals: Whether it appends its journals to the job's row log (F14).
+        state: What the job's saves must do about its state.
         uses_sandboxes: Whether the supervisor should import the code of sandboxes for it.
         private_paths: What its sandboxes must not see, besides the server's own root.
     """
@@ -155,7 +171,7 @@ class ServerSpec:
     environment: Mapping[str, str] = field(factory=dict, repr=False, hash=False)
     model_access: ModelAccess | DefaultClient | None = field(default=None, hash=False)
     masked_key: str | None = field(default=None, repr=False)
-    logs_journals: bool = False
+    state: ServerState = ServerState.LOGGED
     uses_sandboxes: bool = False
     private_paths: tuple[Path, ...] = ()
 
@@ -166,11 +182,6 @@ class ServerSpec:
         keep_private([context.root, *self.private_paths])
         build: Callable[[str, ServerContext], App] = loads(self.builder)
         return build(self.name, context)
-
-
-def writes_ahead(specs: Sequence[ServerSpec]) -> bool:
-    """Return whether a restore of a job with these servers continues from its log (F14)."""
-    return any(spec.logs_journals for spec in specs)
 
 
 def placeholder_url(server: str) -> str:
@@ -220,13 +231,11 @@ def server_specs(
     waits_for_start: bool = True,
     max_masked: int = 0,
     clock: ClockKind = "active",
-    may_use_log: bool = False,
 ) -> list[ServerSpec]:
     """Return the servers of a job. Raises ValueError.
 
     `timeout_s` limits each rollout. `waits_for_start` says whether calls wait for a model that has
-    never answered. `may_use_log` says whether the trainer can restore from the row log. The other
-    arguments are those of `Job`.
+    never answered. The other arguments are those of `Job`.
     """
     bearer(api_key, "the API key")
     models, named = model_urls(model), named_tools(tools)
@@ -274,17 +283,23 @@ def server_specs(
         if tool.mode in ("restart_only", "attach") and tool.isolation == "per_session"
     )
     attached = {name: tool.attach for name, tool in named.items() if tool.mode == "attach"}
-    logs_journals = may_use_log and _can_follow_log(agent, named.values(), agent_options)
+    stateless = frozenset(name for name, tool in named.items() if tool.mode == "stateless")
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
-        logs_sessions = logs_journals and (name not in unsaved or name in attached)
-        builder = dumps(
-            _Resource(tool, models, name in unsaved, timeout_s, clock, logs_sessions),
-            f"the tool {name}",
-            imports_state=True,
+        resource = _Resource(
+            tool,
+            models,
+            agents_rerun=name in unsaved,
+            timeout_s=timeout_s,
+            clock=clock,
+            logs_sessions=name not in unsaved or name in attached,
+            involves_all=bool(stateless),  # A judge's answer may depend on a whole group.
         )
+        builder = dumps(resource, f"the tool {name}", imports_state=True)
+        is_shared = tool.isolation == "shared" and tool.codec is not None
+        state = ServerState.SHARED if is_shared else ServerState.LOGGED
         for number in range(tool.replicas):
-            specs.append(ServerSpec("resource", f"{name}/{number}", builder))
+            specs.append(ServerSpec("resource", f"{name}/{number}", builder, state=state))
             urls[f"{name}/{number}"] = tool.url or f"http://{name}"
     irreversible = {
         name
@@ -293,7 +308,7 @@ def server_specs(
     }
     if isinstance(agent, TerminalAgent):
         irreversible.add(TERMINAL)
-        builder = dumps(_Terminals(evolve(agent, function=""), logs_journals), "the sandbox")
+        builder = dumps(_Terminals(evolve(agent, function="")), "the sandbox")
         for number in range(workers):
             specs.append(
                 ServerSpec("resource", f"{TERMINAL}/{number}", builder, uses_sandboxes=True)
@@ -325,7 +340,7 @@ def server_specs(
                 # Overlapping calls may need a new session after a crash, which shared state lacks.
                 if tool.parallel_calls and tool.mode != "stateless" and tool.isolation != "shared"
             },
-            logs_journals=logs_journals,
+            group_tools=stateless,
         ),
         "the agent",
     )
@@ -336,30 +351,23 @@ def server_specs(
             f"agent/{n}",
             builder,
             masked_key=api_key,
-            logs_journals=logs_journals,
+            state=_state_of(agent, agent_options),
             uses_sandboxes=uses_sandboxes,
         )
         for n in range(workers)
     ]
 
 
-def _can_follow_log(
-    agent: Agent, tools: Collection[Tool], agent_options: Mapping[str, Any]
-) -> bool:
-    """Return whether each rollout can be logged at its own pace, apart from all others."""
+def _state_of(agent: Agent, agent_options: Mapping[str, Any]) -> ServerState:
+    if agent_options.get("isolation") == "shared":
+        return ServerState.SHARED_BY_ALL
     if isinstance(agent, CommandAgent | TerminalAgent):
-        from quiesce.jobs.sandboxes import saves_only_files
+        from quiesce.jobs.sandboxes import saves_memory
 
         options = agent.options if isinstance(agent, CommandAgent) else {}
-        if not saves_only_files(options.get("sandbox", agent.sandbox)):
-            return False
-    return not (
-        any(tool.isolation == "shared" for tool in tools)
-        # A judge may answer a group at once, and two replicas cannot log that in one write.
-        or any(tool.mode == "stateless" and tool.replicas > 1 for tool in tools)
-        or agent_options.get("mode", "export") != "export"
-        or agent_options.get("isolation") == "shared"
-    )
+        if saves_memory(options.get("sandbox", agent.sandbox)):
+            return ServerState.MEMORY
+    return ServerState.LOGGED
 
 
 def model_urls(model: str | Sequence[str]) -> list[str]:
@@ -445,6 +453,7 @@ class _Resource:
     timeout_s: float | None
     clock: ClockKind
     logs_sessions: bool
+    involves_all: bool
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named resource server, which hosts the tool."""
@@ -474,6 +483,7 @@ class _Resource:
             reports_work=tool.isolation != "shared",
             marks_app_errors=tool.app is not None,
             middleware=watch,
+            involves_all=self.involves_all,
             log=context.open_log(name) if self.logs_sessions else None,
             **context.common_settings(),
         )
@@ -486,7 +496,6 @@ class _Terminals:
     """Builds the app of the server that runs a terminal agent's sandboxes."""
 
     agent: TerminalAgent
-    logs_sessions: bool
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
@@ -501,7 +510,7 @@ class _Terminals:
             sandbox=sandbox,
             reexecute=agent.reexecute,
             archive=archive,
-            log=context.open_log(name) if self.logs_sessions else None,
+            log=context.open_log(name),
             **context.common_settings(),
         )
         return TerminalServer(settings).app
@@ -530,7 +539,7 @@ class _Agent:
     repeated_tools: frozenset[str]
     codec_tools: Sequence[str]
     parallel_tools: Mapping[str, bool]
-    logs_journals: bool
+    group_tools: frozenset[str]
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named agent server, or program server for a command."""
@@ -543,6 +552,7 @@ class _Agent:
         for server, url in self.urls.items():
             if service_of(server) == "policy" and (path := httpx.URL(url).raw_path.rstrip(b"/")):
                 transports[server] = _WithoutPrefix(transports[server], path)
+        is_saved = self.options.get("mode", "export") == "export"
         common = {
             **context.common_settings(),
             "servers": self.urls,
@@ -557,8 +567,10 @@ class _Agent:
             "attached_tools": self.attached_tools,
             "parallel_tools": self.parallel_tools,
             "locate": context.locate,
-            "log": context.open_log(name) if self.logs_journals else None,
-            **self.options,
+            "group_tools": self.group_tools,
+            "log": context.open_log(name) if is_saved else None,
+            # The log does all that the files of `write_ahead` would.
+            **{key: value for key, value in self.options.items() if key != "write_ahead"},
         }
         if isinstance(self.agent, CommandAgent):
             from quiesce.jobs.programs import program_options

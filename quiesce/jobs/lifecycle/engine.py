@@ -4,18 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any
 
 from quiesce.engine.engine import Engine
-from quiesce.engine.failures import TRAINER_SKIPS
-from quiesce.fsm.ports.config import EngineConfig
-from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Skipped, SkipReason
+from quiesce.engine.failures import HARMLESS_SKIPS
+from quiesce.fsm.ports.config import AUTO, EngineConfig
+from quiesce.fsm.ports.outcome import (
+    Aborted,
+    Restored,
+    Saved,
+    SaveOutcome,
+    Skip,
+    Skipped,
+    SkipReason,
+    Unresolved,
+)
+from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.running.locks import OperationLock
 from quiesce.fsm.running.operation import Operation
-from quiesce.fsm.running.timing import MIN_INTERVAL_S
+from quiesce.fsm.running.timing import DISK_RETRY_S
+from quiesce.jobs.lifecycle.gym import JobGym
+from quiesce.monitoring.forecast import Forecast
+from quiesce.participants.data_plane.log_participant import LogPart
 
-RARE_SAVE_S = 30.0  # If the log has all work, a snapshot only shortens the next restore.
+CHECK_EVERY_S = 30.0  # how often a job that needs no save renews its status and its forecast
 SHORT_LEASE_S = 20.0  # A shorter one would cut the time that blocked servers get (L17).
 
 
@@ -26,18 +39,30 @@ class JobEngine(Engine):
     saves wait only until the trainer asks for a later step, whose work would otherwise be at risk
     for as long as the checkpoint takes.
 
+    Args:
+        logs_all_work: Whether a snapshot has nothing that the log lacks. Saves then come by
+            themselves only when the log needs one.
+
     Attributes:
         requested_step: The last step that the trainer has asked for.
-        logs_all_work: Returns whether a restore gets nothing from a snapshot that the log lacks.
-        tail_outgrown: Set while the log needs a snapshot to free its space.
     """
 
-    def __init__(self, *arguments: Any, saves_off_warning: str, **options: Any) -> None:
+    def __init__(
+        self,
+        *arguments: Any,
+        gym: JobGym,
+        rows: LogPart,
+        logs_all_work: bool,
+        saves_off_warning: str,
+        **options: Any,
+    ) -> None:
         super().__init__(*arguments, **options)
+        self._gym = gym
+        self._rows = rows
+        self._logs_all_work = logs_all_work
+        self.listen(self._note_outcome)
         self._saves_off_warning = saves_off_warning
         self.requested_step = 0
-        self.logs_all_work: Callable[[], Awaitable[bool]] | None = None
-        self.tail_outgrown = asyncio.Event()
         self._checkpoint_step: int | None = None  # of the checkpoint that is being written
         self._turn = OperationLock()
         self._was_brief = False  # whether the last periodic save has held the rollouts briefly
@@ -55,10 +80,14 @@ class JobEngine(Engine):
         async with self._holds.lock if self._is_past_checkpoint else self._both_locks("exclusive"):
             return await self._observed(self._attempt("resume"))
 
-    async def save_step(self) -> SaveOutcome:
-        """Save a finished step, even if an earlier step's checkpoint is just beginning."""
-        async with self._starting:
-            return await self.save_in_turn()
+    async def save_step(self) -> None:
+        """Save what the log lacks of a finished step, as the trainer may next block the timer.
+
+        That is done even if an earlier step's checkpoint is just beginning.
+        """
+        if self._rows.plane.tail.needs_snapshot.is_set() or not self._logs_all_work:
+            async with self._starting:
+                await self.save_in_turn()
 
     @contextlib.asynccontextmanager
     async def checkpointing(
@@ -93,25 +122,38 @@ class JobEngine(Engine):
     def _is_past_checkpoint(self) -> bool:
         return self._checkpoint_step is not None and self.requested_step > self._checkpoint_step
 
-    async def _min_interval_s(self, last: SaveOutcome | None, /) -> float:
-        """Let saves be rare while they work, if they add nothing to the log."""
-        is_idle = isinstance(last, Skipped) and last.reason is SkipReason.NOTHING_CHANGED
-        has_worked = is_idle or isinstance(last, Saved)
-        if has_worked and self.logs_all_work is not None and await self.logs_all_work():
-            return min(RARE_SAVE_S, self.config.max_backoff_s)
-        return 0.0
+    def _note_outcome(self, outcome: Outcome) -> None:
+        """Ask for a snapshot if the log's tail may not continue the newest one (F14.2)."""
+        is_harmless = isinstance(outcome, Skipped) and outcome.reason in HARMLESS_SKIPS
+        if isinstance(outcome, Restored | Skipped | Aborted | Unresolved) and not is_harmless:
+            self._rows.plane.tail.needs_snapshot.set()
 
-    async def _wait_for_next_save(self, interval_s: float, last: SaveOutcome | None, /) -> None:
-        """Save sooner if the log grows fast, because only a snapshot frees its space."""
-        is_harmless = isinstance(last, Skipped) and last.reason not in TRAINER_SKIPS
-        has_failed = not (last is None or is_harmless or isinstance(last, Saved))
-        if has_failed or interval_s <= MIN_INTERVAL_S:
-            await asyncio.sleep(interval_s)
-            return
-        await asyncio.sleep(MIN_INTERVAL_S)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(interval_s - MIN_INTERVAL_S):
-                await self.tail_outgrown.wait()
+    def _timers(self) -> list[Coroutine[Any, Any, None]]:
+        if self._logs_all_work and self.config.snapshot_attempt_interval_s == AUTO:
+            return [self._save_when_log_needs_it()]
+        return super()._timers()
+
+    async def _save_when_log_needs_it(self) -> None:
+        self._timer_task = asyncio.current_task()
+        needs_snapshot = self._rows.plane.tail.needs_snapshot
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(CHECK_EVERY_S, self.config.max_backoff_s)):
+                    await needs_snapshot.wait()
+            if not needs_snapshot.is_set():
+                self._watch.ended(await self._check_log())
+            elif not isinstance(await self._save_when_due(), Saved):
+                self._failures.check()
+                await asyncio.sleep(DISK_RETRY_S)
+
+    async def _check_log(self) -> Skipped:
+        """Renew the forecast, and return whether the log makes a save needless or impossible."""
+        try:
+            await self._rows.check_health()
+        except Skip as skip:
+            return Skipped(skip.reason, skip.detail)
+        self._watch.accounts.set_forecast(Forecast.of({"gym": await self._gym.forecast()}))
+        return Skipped(SkipReason.LOGGED)
 
     async def _save_when_due(self) -> SaveOutcome:
         save = self.save_in_turn if self._is_past_checkpoint else super()._save_when_due

@@ -7,7 +7,6 @@ import json
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextvars import ContextVar
-from pathlib import Path
 from typing import Any, Self
 
 from attrs import asdict
@@ -23,24 +22,24 @@ from quiesce.fsm.ports.outcome import (
     RestoreFailed,
     Unavailable,
 )
-from quiesce.fsm.ports.participant import Participant
+from quiesce.fsm.ports.participant import Facts, Participant
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.checks.queues import queue_part, reserving_queue
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import Preempted
-from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher, LogOutOfReach
+from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.launching.local_launcher import LocalLauncher
-from quiesce.jobs.launching.servers import ServerSpec, writes_ahead
+from quiesce.jobs.launching.servers import ServerSpec, ServerState
+from quiesce.jobs.lifecycle.checkpoint_state import CheckpointState, is_shared_state
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import DiskWarning
+from quiesce.jobs.lifecycle.gym import Hold, JobGym
 from quiesce.jobs.playing.controllers import JobController, JobControllerPart
-from quiesce.jobs.playing.ledger_log import LedgerLog, QueueingBarrier
+from quiesce.jobs.playing.ledger_log import QueueingBarrier
 from quiesce.jobs.reporting.key_digests import KeyDigests
 from quiesce.jobs.workers.variables import DEFAULT_KEY, users_value
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
-from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.storage.folder.access import modes_for
 from quiesce.storage.folder.store import FolderStore, root_key_of
 from quiesce.util.importing import missing_extra
@@ -83,29 +82,18 @@ def _saves_off_warning(config: EngineConfig) -> str:
     )
 
 
-def can_hold_log(store: Store) -> bool:
-    """Return whether this store's snapshots can link the segments of a log."""
-    return isinstance(store, FolderStore)
-
-
 def default_backend(
-    store: Store, root: Path, specs: Sequence[ServerSpec], cluster: RayCluster | None
-) -> tuple[Launcher, DataPlanePart]:
-    """Return what runs a job's servers, and the participant that holds its data plane."""
+    store: FolderStore, specs: Sequence[ServerSpec], cluster: RayCluster | None
+) -> tuple[Launcher, LogPart]:
+    """Return what runs a job's servers, and the participant that holds its log."""
+    rows = LogPart(LogDataPlane(store.root, root_key=root_key_of(store)))
     if cluster is None:
-        return LocalLauncher(specs, root), _default_rows(store, root, specs)
+        return LocalLauncher(specs, store.root), rows
     try:
         from quiesce.jobs.cluster.launcher import RayLauncher
     except ModuleNotFoundError as error:
         raise missing_extra("A job on a cluster", "cluster", error) from error
-    return RayLauncher(cluster, specs, root, store), _default_rows(store, root, specs)
-
-
-def _default_rows(store: Store, root: Path, specs: Sequence[ServerSpec]) -> DataPlanePart:
-    if isinstance(store, FolderStore):  # Another store cannot link the segments of a log.
-        key = root_key_of(store)
-        return LogPart(LogDataPlane(root, writes_ahead=writes_ahead(specs), root_key=key))
-    return DataPlanePart(MemoryDataPlane())
+    return RayLauncher(cluster, specs, store.root), rows
 
 
 # Set this to give `Job` and `quiesce run` another launcher or data plane, as the simulation does.
@@ -123,19 +111,18 @@ class Runtime:
         cluster: RayCluster | None = None,
         data_plane: object = None,
     ) -> None:
-        if not isinstance(root := getattr(store, "root", None), Path):
+        if not isinstance(store, FolderStore):
             raise ValueError(
-                "A job needs a folder path, or a store with a local folder (such as FolderStore), "
-                f"not {store!r:.80}."
+                "A job keeps its log in a folder, so it needs a path, a FolderStore or a "
+                f"BucketStore, not {store!r:.80}."
             )
-        self.root = root
+        self.root = store.root
         self.specs = specs
-        if isinstance(store, FolderStore):
-            store.saves_often = True
-        self.launcher, self._plane_part = BACKEND.get()(store, root, specs, cluster)
+        store.saves_often = True
+        self.launcher, self._plane_part = BACKEND.get()(store, specs, cluster)
         self._has_queue = data_plane is not None
         if self._has_queue:
-            self._plane_part = queue_part(data_plane, cluster)
+            self._plane_part = queue_part(data_plane, store, cluster)
         self.plane = self._plane_part.plane
         self.barrier = QueueingBarrier()
         self._store = store
@@ -147,15 +134,8 @@ class Runtime:
         async with contextlib.AsyncExitStack() as stack:
             if self._has_queue:
                 await stack.enter_async_context(reserving_queue())
-            if isinstance(self.plane, LogDataPlane):
-                stack.push_async_callback(self.plane.close)
-            try:
-                await stack.enter_async_context(self.launcher.connected(self.plane))
-            except LogOutOfReach as error:
-                log.warning("%s Until then, they stay in the driver's memory.", error)
-                self._plane_part = DataPlanePart(MemoryDataPlane())
-                self.plane = self._plane_part.plane
-                await stack.enter_async_context(self.launcher.connected(self.plane))
+            stack.push_async_callback(self.plane.close)
+            await stack.enter_async_context(self.launcher.connected(self.plane))
             self._stack = stack.pop_all()
         self.gym = self.launcher.gym
         return self
@@ -176,7 +156,16 @@ class Runtime:
         `participants` are extra components to save. `anchor` returns the trainer's latest
         checkpoint, and `kept_anchors` the training steps whose snapshots must be retained.
         """
-        self._gym_part = self.launcher.participant(rl.settings.checkpoint_step)
+        states = {spec.state for spec in self.specs}
+        if any(map(is_shared_state, participants)):
+            states.add(ServerState.SHARED_BY_ALL)
+        self._plane_part.has_tail = ServerState.SHARED_BY_ALL not in states
+        hold = Hold.RESPONSIVE if self._plane_part.is_copied_in_saves else Hold.NONE
+        if states & {ServerState.SHARED, ServerState.SHARED_BY_ALL}:
+            hold = Hold.ALL
+        has_cache = any(not isinstance(each, CheckpointState) for each in participants)
+        logs_all_work = states == {ServerState.LOGGED} and hold is Hold.NONE and not has_cache
+        self._gym_part = JobGym(self.gym, self.plane, hold, rl.settings.checkpoint_step)
         ours = [self._gym_part, self._plane_part, JobControllerPart(rl)]
         engine = JobEngine(
             self._config,
@@ -185,13 +174,16 @@ class Runtime:
             barrier=self.barrier,
             anchor=anchor,
             kept_anchors=kept_anchors,
+            gym=self._gym_part,
+            rows=self._plane_part,
+            # Only snapshots reach a bucket.
+            logs_all_work=logs_all_work and type(self._store) is FolderStore,
             saves_off_warning=_saves_off_warning(self._config),
         )
         self._stack.push_async_callback(engine.close)
         await engine.open()
-        root_key = root_key_of(self._store) if isinstance(self._store, FolderStore) else None
-        mode = modes_for(getattr(self._store, "access", "private")).file
-        self._stack.enter_context(rl.using_root(self.root, mode, root_key))
+        mode = modes_for(self._store.access).file
+        self._stack.enter_context(rl.using_root(self.root, mode, root_key_of(self._store)))
         keys = [*(spec.masked_key for spec in self.specs), users_value(DEFAULT_KEY)]
         with contextlib.suppress(OSError):  # A full disk must not prevent a restore.
             KeyDigests(self.root).add(filter(None, keys))
@@ -213,31 +205,19 @@ class Runtime:
             await self.gym.until_up(START_TIMEOUT_S)
 
     @contextlib.asynccontextmanager
-    async def writing_ahead(
-        self, engine: JobEngine, ledger: LedgerLog | None, *, has_cache: bool = False
-    ) -> AsyncIterator[None]:
-        """Take the snapshot that the tail continues, and log the ledger in the block (F14).
-
-        With `has_cache`, saves stay frequent, because only they have that participant's state.
-        """
-        if ledger is None:
-            yield
-            return
-        engine.logs_all_work = None if has_cache else self._logs_all_work
-        engine.tail_outgrown = ledger.tail_outgrown
-        engine.listen(ledger.note_outcome)
-        await self.gym.restore_logged_sessions()
-        for _ in range(FIRST_SAVE_TRIES):  # After those, the periodic saves keep trying.
+    async def writing_ahead(self, engine: JobEngine, rl: JobController) -> AsyncIterator[None]:
+        """Take the snapshot that the tail continues, and log the ledger in the block (F14)."""
+        assert rl.log is not None
+        engine.listen(rl.log.note_outcome)
+        for _ in range(FIRST_SAVE_TRIES):  # After those, the timer keeps trying.
             if not isinstance(await engine.save_in_turn(), Aborted):
                 break
-        # Tools rebuild a session only after a recall, which each run would otherwise stop for.
-        await self.gym.recover()
-        async with ledger.running():
+        async with rl.log.running():
             yield
 
-    async def _logs_all_work(self) -> bool:
-        # Only snapshots reach a bucket, and only they have the tokens of unfinished replies.
-        return type(self._store) is FolderStore and not await self.gym.saves_partial_replies()
+    async def forecast(self) -> Facts:
+        """Return the servers' counts of what a crash would cost now."""
+        return await self._gym_part.forecast()
 
     def warn_if_version_is_unknown(self) -> None:
         """Call this before rollouts start. A restore comes before the weights are loaded."""

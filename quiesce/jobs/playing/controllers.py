@@ -26,14 +26,13 @@ from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.outcome import Anchor, Refused
 from quiesce.fsm.ports.participant import Attempt, Facts
-from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables.rollout import OWN_FAILURES, POLICIES, ErrorPolicy
 from quiesce.jobs.checks.model_check import ModelCheck
 from quiesce.jobs.errors import SetupError
 from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.jobs.playing.finished_journals import FinishedJournals
 from quiesce.jobs.playing.ledger_log import LedgerLog
-from quiesce.jobs.playing.logged_journals import LoggedJournals, as_recoveries, outdated
+from quiesce.jobs.playing.logged_journals import LoggedJournals
 from quiesce.jobs.playing.old_code import OldCode
 from quiesce.jobs.playing.pacing import Pacer
 from quiesce.jobs.playing.sent_mark import SentMark
@@ -50,13 +49,13 @@ from quiesce.participants.controller.delivery import RunDelivery
 from quiesce.participants.controller.dispatch import DispatchGate, GymCalls
 from quiesce.participants.controller.ledger import BAD_RESULT, MASKED, LedgerEntry, RolloutLedger
 from quiesce.participants.controller.loader import Loader, OtherDataSet
+from quiesce.participants.controller.logged_runs import logged_runs
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import (
     GAVE_UP,
     ROWS_DAMAGED,
     ControllerState,
-    GymPart,
 )
 from quiesce.participants.controller.results import Assemble, end_columns
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
@@ -121,8 +120,10 @@ class JobControllerPart(Controller):
 
     async def preflight(self, attempt: Attempt) -> None:
         await super().preflight(attempt)
-        if self.rl.log is not None:  # The precopy's compaction can then free their space.
-            self.rl.forget_outdated_journals()
+        self.rl.forget_outdated_journals()  # The precopy's compaction can then free their space.
+
+    async def _until_recovered(self, attempt: Attempt, limit_s: float) -> None:
+        """Do not wait, because the log has the runs that are being recovered."""
 
     async def cut(self, attempt: Attempt) -> Facts:
         if self.rl.settings.code is not None:
@@ -340,12 +341,11 @@ class JobController(RlController):
         self._journals = None
         self._restored_runs: dict[str, int] = {}  # of the rollouts that the log has brought back
         self.log = None
-        if isinstance(plane, LogDataPlane):
+        if isinstance(plane, LogDataPlane):  # Servers that are never saved have no log.
             self._journals = LoggedJournals(plane)
-            if plane.tail is not None:
-                self.log = LedgerLog(self, plane, plane.tail)
-                if isinstance(gym, JobCoordinator):
-                    gym.recall_from_log(self._logged_sessions)
+            self.log = LedgerLog(self, plane)
+            if isinstance(gym, JobCoordinator):
+                gym.recall_from_log(self._logged_sessions)
 
     def _logged_sessions(
         self, service: str, is_wanted: Callable[[str], bool]
@@ -374,7 +374,7 @@ class JobController(RlController):
         return self._source.group_for(prompt, super()._new_group(number, prompt))
 
     async def flush_log(self) -> None:
-        """Return once a restore would find the present state, if the job writes ahead (F14)."""
+        """Return once a restore would find the present state (F14)."""
         if self.log is not None:
             await self.log.flush()
 
@@ -517,13 +517,7 @@ class JobController(RlController):
 
     def forget_outdated_journals(self) -> None:
         if self._journals is not None:
-            # Without the log, a restored journal is outdated once its rollout has been sent.
-            entries = self.ledger.unfinished_entries()
-            self._journals.keep_only(it for it in entries if self.log or it.state == "reserved")
-
-    def _has_logged_journal(self, entry: LedgerEntry, *, is_saved: bool) -> bool:
-        is_used = entry.expect == "recovery" or (self.log is not None and not is_saved)
-        return bool(self._journals and is_used and self._journals.key_of(entry))
+            self._journals.keep_only(list(self.ledger.unfinished_entries()))
 
     def state(self) -> RlCut:
         cut = super().state()
@@ -549,9 +543,6 @@ class JobController(RlController):
             of_source = self._source.records(self)
         empty = ControllerState(RolloutLedger((), totals)).records()
         return {**of_source, **empty, "tasks": [], "loader": loader, "open": prompts}
-
-    async def servers_are_unchanged(self, saved: Fence) -> bool:
-        return isinstance(self.gym, JobCoordinator) and await self.gym.is_unchanged(saved)
 
     def _note_sending(self, entry: LedgerEntry) -> bool:
         self._sink.on_send(entry)
@@ -706,11 +697,9 @@ class JobController(RlController):
         lasting = {name: saved[name] for name in ("costs", "lowest_reward") if name in saved}
         nothing = Found(incarnation=found.incarnation, anchor_step=self.settings.checkpoint_step)
         loaded = await self._load_records({**position, **lasting}, nothing)
-        if self._journals is not None:
-            self._journals.keep_only(())
         for prompt in position["open"] if self._source.kind is not SourceKind.STEPS else ():
             self.loader.put_back(prompt)
-        return evolve(loaded, discard=tuple(sorted(GymPart.read(found.gym).rollouts())))
+        return loaded
 
     async def _load_records(self, state: Records | None, found: Found | None) -> Loaded:
         saved = state or {}
@@ -735,7 +724,9 @@ class JobController(RlController):
                 found = evolve(found, anchor_step=self.settings.checkpoint_step)
             loaded = await self._load_with_journals(state, found)
         self.old_code = old_code
-        with_results = GymPart.read(found.gym).finished if found else ()
+        entries = self.ledger.unfinished_entries()
+        journals = self._journals
+        with_results = {it.rollout_id for it in entries if journals and journals.has_result(it)}
         old_code.note_restored(self.ledger, with_results, rescores=bool(self.settings.rescore))
         [self.failed_reward.lowest] = saved.get("lowest_reward", [0.0])
         self.discards = discards
@@ -752,17 +743,17 @@ class JobController(RlController):
         return evolve(loaded, keep_train=(*loaded.keep_train, *others), discarded_steps=doubted)
 
     async def _load_with_journals(self, state: Records | None, found: Found | None) -> Loaded:
-        """Load the records, and recover each rollout whose logged journal is its newest (F14)."""
-        self._restored_runs = {}
-        if not (state and found and self._journals and "_ledger_changes" in found.data_plane):
+        """Load the records, and recover each unfinished rollout from its logged journal (F14.3)."""
+        if not (state and found and self._journals):
             return await super().load(state, found)
         ledger = ControllerState.read(state).ledger
-        ahead = self._journals.ahead_of(found, ledger)
-        loaded = await super().load(state, evolve(found, gym=as_recoveries(found, ledger, ahead)))
-        self._journals.keep_only(ahead, ledger.unfinished_entries())
-        restored = filter(None, (self.ledger.get(entry.rollout_id) for entry in ahead))
-        self._restored_runs = {entry.rollout_id: entry.attempt_index for entry in restored}
-        return evolve(loaded, discard=tuple(sorted({*loaded.discard, *outdated(found, ahead)})))
+        reasons = found.gym.get("_restarts", {})
+        runs = logged_runs(ledger, self._journals.journal_keys, found.data_plane, reasons)
+        loaded = await super().load(state, evolve(found, gym=runs))
+        self.forget_outdated_journals()
+        entries = self.ledger.unfinished_entries()
+        self._restored_runs = {entry.rollout_id: entry.attempt_index for entry in entries}
+        return loaded
 
     def waiting_groups(self) -> list[str]:
         """Return the groups that no training step has taken yet, oldest first."""

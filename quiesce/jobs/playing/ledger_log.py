@@ -21,7 +21,7 @@ from quiesce.participants.controller import bookkeeping
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.log_plane import LogDataPlane
-from quiesce.participants.data_plane.log_tail import LedgerChange, LiveTail
+from quiesce.participants.data_plane.log_tail import LedgerChange
 from quiesce.participants.gym.client.client import cancel_all
 from quiesce.storage.disk.appender import GroupCommit
 from quiesce.util import strict
@@ -48,11 +48,10 @@ class QueueingBarrier(AsyncBarrier):
 class LedgerLog:
     """Logs how the records that a snapshot would save differ from those that it logged last."""
 
-    def __init__(self, rl: RlController, plane: LogDataPlane, tail: LiveTail) -> None:
+    def __init__(self, rl: RlController, plane: LogDataPlane) -> None:
         self._rl = rl
         self._plane = plane
-        self._tail = tail
-        self.tail_outgrown = tail.outgrown
+        self._tail = plane.tail
         self._commit = GroupCommit[None](self._write)
         self._last: bookkeeping.Linked | None = None
         self._number = 0
@@ -75,6 +74,8 @@ class LedgerLog:
             self._published = self._tail.cut_change
             self._tail.release_before_cut()
             self._rl.bell.notify()
+        if isinstance(outcome, Skipped) and outcome.reason is SkipReason.NOTHING_CHANGED:
+            self._tail.needs_snapshot.clear()
         if isinstance(outcome, Saved | Skipped | Aborted | Unresolved):
             is_idle = isinstance(outcome, Skipped) and outcome.reason == SkipReason.NOTHING_CHANGED
             self._tail.is_saved = isinstance(outcome, Saved) or is_idle

@@ -7,17 +7,19 @@ point is one line that builds on the last pack, so the log frees what no save po
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import Context
 from typing import Any
 
 import msgspec
 from attrs import define, field
 
-from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
+from quiesce.participants.data_plane.log_lines import EXTERNAL, JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
+from quiesce.participants.data_plane.plane import Tag
 from quiesce.participants.gym.protocol.log_keys import BLOBS
 from quiesce.sandboxes.backends.contents import SLACK_BYTES, Contents
+from quiesce.sandboxes.backends.port import State
 from quiesce.storage.parts.shared_log import id_of
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
@@ -35,6 +37,12 @@ class _Pack(msgspec.Struct, frozen=True):
     pack: int  # counts from 0 within its chain
     added: list[bytes]
     dropped: list[str]
+
+
+def tag_for(states: Iterable[State]) -> Tag:
+    """Return the tag of a save point's line, which keeps its external states from deletion."""
+    external = [state.value for state in states if state.external]
+    return {EXTERNAL: external} if external else {}
 
 
 class SavePointLog:
@@ -63,6 +71,10 @@ class SavePointLog:
         self._due = contents, needed, encode
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._write_due(), context=Context())
+
+    async def until_written(self) -> None:
+        if self._task is not None:
+            await asyncio.wait([self._task])
 
     async def _write_due(self) -> None:
         while self._due is not None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import json
+from collections.abc import Sequence
 from functools import partial
+from typing import Any
 
 from attrs import asdict
 
@@ -13,7 +14,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.log_keys import journal_key, session_key
 from quiesce.participants.gym.saved.agents import read_logged_run
 from quiesce.participants.gym.saved.programs import SavePointLine
-from quiesce.sandboxes.backends.save_point_log import PackReader, SavePointLog
+from quiesce.sandboxes.backends.save_point_log import PackReader, SavePointLog, tag_for
 from quiesce.sandboxes.program.saved import SavedProgram, SavePoint, point_line, with_fallbacks
 from quiesce.servers.runs.journal_log import JournalChain
 from quiesce.util import strict
@@ -36,20 +37,25 @@ class RunLog:
                 point.contents, point.needed(), partial(self._lines, saved, point)
             )
 
+    async def until_written(self) -> None:
+        await self._points.until_written()
+
     def _lines(self, saved: SavedProgram, point: SavePoint, packs: list[str]) -> list[bytes]:
         journal = self._journal.next_line(saved)
         data = point_line(saved.rollout_id, point).rstrip(b"\n")
-        return [journal, json_line(JOURNAL, self._key, data, [self._journal.last_id, *packs])]
+        tag = tag_for(each.state for each in point.with_fallbacks())
+        return [journal, json_line(JOURNAL, self._key, data, [self._journal.last_id, *packs], tag)]
 
 
-def read_logged_program(request: wire.RunRequest, packs: PackReader) -> SavedProgram | None:
-    """Return the run whose lines the request has brought, or None if its files have not arrived.
+def read_logged_program(
+    rollout_id: str, records: Sequence[Any], packs: PackReader
+) -> SavedProgram | None:
+    """Return the run that these records of the log add up to, or None without its files.
 
     Raises ValueError if the lines are invalid.
     """
-    records = list(map(json.loads, request.logged.split("\n")))
-    run = read_logged_run(records, request.rollout_id)
+    run = read_logged_run(records, rollout_id)
     [line] = (strict.read(SavePointLine, it, "a save point") for it in records if "ways" in it)
-    if (files := packs.take(request.rollout_id, line.contents)) is None:
+    if (files := packs.take(rollout_id, line.contents)) is None:
         return None
     return SavedProgram(**asdict(run, recurse=False), point=with_fallbacks(line, *files))

@@ -137,6 +137,10 @@ class ProgramRun(ServerRun):
         if self._log is not None:
             self._log.write_soon(self.saved)
 
+    async def until_logged(self) -> None:
+        if self._log is not None:
+            await self._log.until_written()
+
     @property
     def unsaved_turns(self) -> int:
         """The number of turns that a restore would repeat."""

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import httpx
 from attrs import evolve, field, frozen
@@ -341,8 +341,8 @@ class ProgramServerCore(RunServer[ProgramRun]):
             raise Refused(wire.BAD_REQUEST, f"Logged files are invalid: {problem}") from None
         return self.gate.status()
 
-    def _read_logged(self, request: wire.RunRequest) -> SavedRun | None:
-        return read_logged_program(request, self._packs)
+    def _read_logged(self, request: wire.RunRequest, records: list[Any]) -> SavedRun | None:
+        return read_logged_program(request.rollout_id, records, self._packs)
 
     async def _play(self, run: ProgramRun) -> tuple[Any, RunError | None]:
         """Start or resume the program, and return its result and its error message."""
@@ -600,11 +600,22 @@ class ProgramServerCore(RunServer[ProgramRun]):
     # -- Part ----------------------------------------------------------------------------------
 
     async def _precopy(self, message: wire.Precopy) -> wire.Report:
+        await self._save_due_memory(message)
+        return await self.gate.precopy(message)
+
+    async def sync_log(self, message: recovery.SyncLog) -> wire.Report:
+        if not self.gate.has_private_root:  # It would not see which states snapshots still name.
+            self._state_collector.sweep_soon(message.states)
+        await self._save_due_memory(message)
+        for run in self._runs():
+            await cast("ProgramRun", run).until_logged()
+        return await super().sync_log(message)
+
+    async def _save_due_memory(self, message: wire.Control) -> None:
         """Before a save, save the memory of the programs that wait for the model."""
         if attempts := self._attempts_due(message.fence):
             tasks = self._save_memory(attempts, os.cpu_count() or 1)
             await asyncio.wait(tasks, timeout=message.timeout_s / 2)
-        return await self.gate.precopy(message)
 
     def _save_memory(self, attempts: list[ProgramAttempt], count: int) -> list[asyncio.Task[Any]]:
         """Start `count` tasks that take these programs' save points."""
@@ -637,7 +648,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
 
     def begin(self) -> None:
         """At the start of a pause, delete unused sandbox states and mark due save points."""
-        if not self.gate.has_private_root:  # It would not see which states snapshots still name.
+        if self._log is None:  # Otherwise only the trainer knows which states the log names.
             self._state_collector.sweep_soon()
         self._end_late_saves()
         self._unsaved = self._attempts_due(self.gate.fence)

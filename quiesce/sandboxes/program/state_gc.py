@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from itertools import chain
 from pathlib import Path
 from uuid import uuid4
 
@@ -21,6 +22,8 @@ from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
 
 log = logger("quiesce.gym.program")
+
+_PARTS = "gym/*/**", "data_plane"  # A job's states are named by its log, and not by its servers.
 
 
 class StateCollector:
@@ -60,10 +63,13 @@ class StateCollector:
         self._claim = self._claim or self._scratch.claim(uuid4().hex)
         return self._claim.path
 
-    def sweep_soon(self) -> None:
-        """Start deleting unused sandbox states in the background, unless that is running."""
+    def sweep_soon(self, in_log: Collection[str] = ()) -> None:
+        """Start deleting unused sandbox states in the background, unless that is running.
+
+        `in_log` has the digests of the states that a job's log refers to.
+        """
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._sweep())
+            self._task = asyncio.create_task(self._sweep(in_log))
 
     async def aclose(self) -> None:
         """Wait for a running cleanup, and leave the remaining sandbox states to the next server."""
@@ -72,13 +78,13 @@ class StateCollector:
         if self._claim is not None:
             self._claim.release()
 
-    async def _sweep(self) -> None:
+    async def _sweep(self, in_log: Collection[str]) -> None:
         """Have the sandbox delete the states that no snapshot or run needs. Log failures."""
         try:
             if not self._scratch.path.exists():
                 return
             folder = self._folder()
-            noted = await to_daemon(self._collect_notes, folder)
+            noted = (await to_daemon(self._collect_notes, folder)).difference(in_log)
             # Check `in_use` before and after reading the snapshots, because a state can move from
             # this process into a snapshot, and back.
             noted -= {digest(state.value) for state in self._in_use()}
@@ -114,8 +120,8 @@ class StateCollector:
         named, all_read = set[str](), True
         listed = self._folders()
         for folder in listed:
-            all_read = all_read and (names.is_draft(folder.name) or (folder / "gym").is_dir())
-            for file in folder.glob(f"gym/*/**/{EXTERNAL}.jsonl"):
+            all_read = all_read and (names.is_draft(folder.name) or any(folder.glob("*/")))
+            for file in chain(*(folder.glob(f"{part}/{EXTERNAL}.jsonl") for part in _PARTS)):
                 named |= {
                     digest(json.loads(line)["state"]) for line in file.read_bytes().splitlines()
                 }

@@ -96,11 +96,6 @@ class CommandLog:
         processes = self.processes if self.processes and self.processes[0] <= count else None
         return CommandLog(self.task, self.commands[:count], point, processes)
 
-    def extends(self, other: CommandLog) -> bool:
-        """Return whether it has all commands of `other`, and no older save point."""
-        has_all = self.commands[: len(other.commands)] == other.commands
-        return has_all and self.saved_commands >= other.saved_commands
-
     def with_files(self, digests: frozenset[str]) -> CommandLog:
         """Return a copy whose save point names these contents."""
         if self.point is None:

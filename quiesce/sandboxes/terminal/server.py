@@ -1,22 +1,14 @@
 """The server that runs the sandboxes of agent loops, and saves them.
 
-Its part of a snapshot has three files:
-
-    terminals.jsonl   each rollout's `CommandLog`
-    contents.jsonl    the bytes that those logs refer to, by rollout and digest
-    external.jsonl    the states that are stored outside the snapshot, for garbage collection
-
-In a job with a row log, it also appends a save point after each command (F14.11).
+Only a job has one. It appends a save point to the job's row log after each command (F14.11).
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import contextlib
 import json
 import os
-from collections import defaultdict
 from collections.abc import Coroutine, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -31,21 +23,18 @@ from quiesce.fsm.ports.store import Fence
 from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import branching, ends, forecast, recovery, wire, work
-from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.log_keys import session_key
 from quiesce.participants.gym.protocol.wire import TERMINAL
 from quiesce.participants.gym.saved.chunked_records import Read
-from quiesce.participants.gym.saved.programs import CONTENTS, EXTERNAL
 from quiesce.sandboxes.backends.archive import StateArchive
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.failures import HostUnusable, SandboxCrashed, UnusableImage
 from quiesce.sandboxes.backends.port import (
-    DEADLINE_SAVES,
     CommandSandbox,
     ExecResult,
     State,
+    saves_processes,
 )
-from quiesce.sandboxes.backends.save_point_log import PackReader, SavePointLog
+from quiesce.sandboxes.backends.save_point_log import PackReader, SavePointLog, tag_for
 from quiesce.sandboxes.program.state_gc import StateCollector
 from quiesce.sandboxes.terminal.client import (
     ERROR_KIND,
@@ -62,7 +51,7 @@ from quiesce.sandboxes.terminal.saved import (
 )
 from quiesce.sandboxes.terminal.session import CommandsLost, TerminalSession, log
 from quiesce.servers.hold.gate import ServerGate
-from quiesce.servers.hold.part import KeyedRecords, Part, PartExport
+from quiesce.servers.hold.part import Part, PartExport
 from quiesce.servers.hold.recovery_cache import RecoveryCache
 from quiesce.servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce.servers.hold.settings import ServerSettings
@@ -72,7 +61,6 @@ from quiesce.util.daemons import to_daemon
 from quiesce.util.reply import body_digest
 from quiesce.util.shielding import shield
 
-TERMINALS = "terminals"
 FORK_ADVICE = "Forks need forkable=True, and with live processes also gVisor or reexecute=True"
 TEXT_BYTES = 1 << 20
 SAVE_DELAY_S = 0.02  # A command that follows within this time does not wait for a save point.
@@ -80,23 +68,12 @@ RETRY_SAVE_S = 0.5
 
 
 @frozen
-class _TerminalLine:
+class _LoggedLine:
+    """A save point. Its packs say which files it needs, so `contents` is only their number."""
+
     rollout_id: str
     log: CommandLog
-
-
-@frozen
-class _LoggedLine(_TerminalLine):
-    """Its packs say which files it needs, so that the line has only their number."""
-
     contents: int
-
-
-@frozen
-class _ChunkLine:
-    rollout_id: str
-    digest: str
-    data: bytes
 
 
 @define(eq=False)
@@ -146,7 +123,7 @@ class TerminalServer(Part[SavedTerminal]):
     """Gives each rollout a sandbox. Its attribute `app` is the ASGI app.
 
     It declares itself stateless, because each request names the state that it needs. So a save
-    never waits for a command, and a snapshot's log may be ahead of the loop's journal.
+    never waits for a command, and the logged commands may be ahead of the loop's journal.
     """
 
     kind: wire.Kind = "resource"
@@ -160,18 +137,15 @@ class TerminalServer(Part[SavedTerminal]):
         self._packs = PackReader()
         self._open: dict[str, _OpenTerminal] = {}
         self._staged, self._incarnation = {}, 0
-        self._exported, self._chunks = TrackedDict[SavedTerminal](), TrackedDict[None]()
         self._tasks = set[asyncio.Task[Any]]()
         self._save_slots = asyncio.Semaphore(os.cpu_count() or 1)
         self._saved_for: Fence | None = None  # the last snapshot that got new save points
         self.gate = ServerGate(self, settings)
-        self._recalled = RecoveryCache[SavedTerminal](self.gate, self._on_recall, self._is_newest)
+        self._recalled = RecoveryCache[SavedTerminal](self.gate, self._on_recall)
         self._collector = StateCollector(
             self._sandbox, Path(settings.root), TERMINAL, None, self._states
         )
         routes = {
-            f"{wire.CHECKPOINT}/precopy": Route(wire.Precopy, self._precopy, limits.LISTS_BYTES),
-            f"{wire.CHECKPOINT}/commit": Route(wire.Commit, self._commit, limits.LISTS_BYTES),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
             recovery.RECALL: self._recalled.route,
             recovery.LOGGED: Route(recovery.Logged, self._load_logged, limits.STATE_BYTES),
@@ -279,14 +253,15 @@ class TerminalServer(Part[SavedTerminal]):
             terminal.is_verified = request.call.request is None
             if request.call.request and (terminal.is_due or self._archive):
                 terminal.saving = self._spawn(self._save(terminal))
-            elif request.call.request and self._log:
+            elif request.call.request and self._log and not saves_processes(self._sandbox):
+                # Memory is too large to save after each command, so that waits for a snapshot.
                 self._save_after(terminal, SAVE_DELAY_S)
         return _response(command, result, binary=request.binary)
 
     def _may_be_recalled(self, terminal: _OpenTerminal) -> bool:
         """Return True once for an unknown rollout, which is recovered before it goes back.
 
-        A recovery makes the trainer tell a restarted server which snapshot to read (L3).
+        A recovery makes the trainer send a restarted server its logged terminals (L3).
         """
         is_first, terminal.was_recovered = not terminal.was_recovered, True
         return is_first and not terminal.session.log.task
@@ -323,31 +298,19 @@ class TerminalServer(Part[SavedTerminal]):
 
     # -- saves ---------------------------------------------------------------------------------
 
-    async def _precopy(self, message: wire.Precopy) -> wire.Report:
+    async def sync_log(self, message: recovery.SyncLog) -> wire.Report:
         """Save the sandboxes that have changed, while their rollouts wait for the model."""
-        self._saved_for = message.fence
-        saves = [self._spawn(self._save_if_idle(terminal)) for terminal in self._open.values()]
-        if saves:
-            await asyncio.wait(saves, timeout=message.timeout_s / 2)
-        return await self.gate.precopy(message)
-
-    async def _commit(self, message: wire.Commit) -> wire.Report:
-        """Write the snapshot. A save with a deadline has no precopy, so first take save points.
-
-        No earlier message tells this server that the hold is a save, and not a weight update.
-        """
-        terminals = iter(list(self._open.values()))
-
-        async def save_in_turn() -> None:
-            for terminal in terminals:
-                await shield(self._spawn(self._save_if_idle(terminal)))
-
-        if self._saved_for != message.fence == self.gate.fence:
+        if not self.gate.has_private_root:  # It would not see which states snapshots still name.
+            self._collector.sweep_soon(message.states)
+        terminals = list(self._open.values())
+        if terminals and self._saved_for != message.fence:
             self._saved_for = message.fence
-            with contextlib.suppress(TimeoutError):  # the others keep their older save points
-                async with asyncio.timeout(message.timeout_s / 4):
-                    await asyncio.gather(*(save_in_turn() for _ in range(DEADLINE_SAVES)))
-        return await self.gate.commit(message)
+            saves = [self._spawn(self._save_if_idle(terminal)) for terminal in terminals]
+            await asyncio.wait(saves, timeout=message.timeout_s / 2)
+        for terminal in terminals:
+            if terminal.points is not None:
+                await terminal.points.until_written()
+        return self._forecast(it.session.saved for it in terminals if not it.is_verified)
 
     async def _save_if_idle(self, terminal: _OpenTerminal) -> None:
         async with self._save_slots:
@@ -403,20 +366,20 @@ class TerminalServer(Part[SavedTerminal]):
 
         def encode(packs: list[str]) -> list[bytes]:
             line = _LoggedLine(name, saved.log.with_files(frozenset()), len(needed))
-            return [json_line(JOURNAL, key, msgspec.json.encode(line), packs)]
+            tag = tag_for([saved.log.point.state] if saved.log.point else [])
+            return [json_line(JOURNAL, key, msgspec.json.encode(line), packs, tag)]
 
         terminal.points = terminal.points or SavePointLog(self._log, name, key)
         terminal.points.write_soon(saved.contents, needed, encode)
 
     def _states(self) -> Iterator[State]:
-        """Yield the sandbox states that may still go into a snapshot."""
+        """Yield the sandbox states that may still go into the log."""
         live = {name: terminal.session.saved for name, terminal in self._open.items()}
-        for group in (live, self._staged, self._exported.entries, self._recalled.by_rollout):
+        for group in (live, self._staged, self._recalled.by_rollout):
             yield from (saved.log.point.state for saved in group.values() if saved.log.point)
 
     def begin(self) -> None:
-        if not self.gate.has_private_root:
-            self._collector.sweep_soon()
+        """Do nothing, because a hold changes nothing here."""
 
     def freeze(self) -> None:
         """Do nothing, because commands continue during a pause."""
@@ -427,109 +390,49 @@ class TerminalServer(Part[SavedTerminal]):
     def blockers(self) -> list[str]:
         return []
 
-    def tracks_all_changes(self) -> bool:
-        return True
-
     def before_ahead(self, _: wire.Control) -> Iterator[None]:
-        return map(self._refresh, list(self._open))
+        return iter(())
 
     def ahead(self, _: wire.Control) -> PartExport:
-        for name in {*self._open, *self._exported.entries}:
-            self._refresh(name)
-        points = {name: saved.log.point for name, saved in self._exported.entries.items()}
-        records: dict[str, Any] = {
-            TERMINALS: KeyedRecords(self._exported, self._terminal_line),
-            CONTENTS: KeyedRecords(self._chunks, self._chunk_line),
-            EXTERNAL: [
-                {"rollout_id": name, "state": point.state.value}
-                for name, point in points.items()
-                if point and point.state.external
-            ],
-        }
-        playing = (
-            saved
-            for name, saved in self._exported.entries.items()
-            if not self._open[name].is_verified
-        )
-        counts = {TERMINALS: len(points), **self._forecast(playing)}
-        return PartExport(records, wire.Report("", counts=counts))
+        """Return no records, because the log has them."""
+        return PartExport({}, wire.Report(""))
 
-    def _forecast(self, terminals: Iterable[SavedTerminal]) -> dict[str, int]:
-        """Count those with commands after their save point, for `Report.counts` (W80)."""
+    def _forecast(self, terminals: Iterable[SavedTerminal]) -> wire.Report:
+        """Count those with commands after their save point (W80)."""
         count = sum(len(saved.log.commands) > saved.log.saved_commands for saved in terminals)
         outcome = forecast.RUN_AGAIN if self._reexecute else forecast.GO_BACK
         why = "has run terminal commands after its sandbox's last save point"
-        return {f"{outcome}/{forecast.TERMINAL}/{why}": count} if count else {}
+        counts = {f"{outcome}/{forecast.TERMINAL}/{why}": count} if count else {}
+        return wire.Report("", counts=counts)
 
     def export(self, commit: wire.Commit) -> PartExport:
         return self.ahead(commit)
 
-    def _refresh(self, name: str) -> None:
-        """Update what the next snapshot has of a rollout."""
-        before = self._exported.entries.get(name)
-        now = self._open[name].session.saved if name in self._open else None
-        if now is before:
-            return
-        old, new = (saved.log.needed() if saved else frozenset() for saved in (before, now))
-        for digest in old - new:
-            self._chunks.drop(f"{name}/{digest}")
-        for digest in new - old:
-            self._chunks.put(f"{name}/{digest}", None)
-        if now is None:
-            self._exported.drop(name)
-        else:
-            self._exported.put(name, now)
-
-    def _terminal_line(self, name: str) -> tuple[SavedTerminal, bytes]:
-        saved = self._exported.entries[name]
-        return saved, msgspec.json.encode(_TerminalLine(name, saved.log)) + b"\n"
-
-    def _chunk_line(self, key: str) -> tuple[None, bytes]:
-        name, _, digest = key.partition("/")
-        data = self._exported.entries[name].contents.get(digest)
-        return None, msgspec.json.encode(_ChunkLine(name, digest, data)) + b"\n"
-
     # -- restores and clean-up -----------------------------------------------------------------
 
-    def check(self, read: Read) -> tuple[dict[str, SavedTerminal], wire.Report]:
-        contents, terminals = defaultdict[str, Contents](Contents), {}
-        for record in read(CONTENTS):
-            chunk = msgspec.convert(record, _ChunkLine)
-            contents[chunk.rollout_id].add(chunk.data)
-        for record in read(TERMINALS):
-            line = msgspec.convert(record, _TerminalLine)
-            saved = terminals[line.rollout_id] = SavedTerminal(line.log, contents[line.rollout_id])
-            if not all(digest in saved.contents for digest in saved.log.needed()):
-                raise ValueError(f"The snapshot lacks sandbox files of {line.rollout_id}.")
-        counts = {TERMINALS: len(terminals), **self._forecast(terminals.values())}
-        return terminals, wire.Report("", counts=counts)
+    def check(self, _: Read) -> tuple[dict[str, SavedTerminal], wire.Report]:
+        return {}, wire.Report("")
 
     def activate(self, incarnation: int) -> None:
         for name in list(self._open):
             self._close(name)
         self._incarnation = incarnation
         for name, saved in self._staged.items():
-            self._add_restored(name, saved)
+            lineage = _last_request_id(saved.log)[0]
+            self._add(CallingRun(name, wire.RunId(incarnation, 0), lineage), saved)
         self._staged = {}
         self._recalled.clear()
 
-    def _add_restored(self, name: str, saved: SavedTerminal) -> None:
-        lineage = _last_request_id(saved.log)[0]
-        self._add(CallingRun(name, wire.RunId(self._incarnation, 0), lineage), saved)
-
     async def _load_logged(self, message: recovery.Logged) -> wire.Report:
-        """Use the terminals from a job's log now, or cache them for the recall that follows."""
+        """Stage the terminals from a job's log, or cache them for the recall that follows."""
         try:
             logged = await self._read_logged(message.lines)
         except (TypeError, ValueError) as problem:
             raise Refused(wire.BAD_REQUEST, f"A logged terminal is invalid: {problem}") from None
-        if not message.ends_restore:
+        if message.ends_restore:
+            self._staged |= logged
+        else:
             self._recalled.add(logged)
-            return self.gate.status()
-        for name, saved in logged.items():
-            if name not in self._open or not self._open[name].session.log.extends(saved.log):
-                self._add_restored(name, saved)  # No sandbox has started yet.
-        self.gate.touch()
         return self.gate.status()
 
     async def _read_logged(self, lines: str) -> dict[str, SavedTerminal]:
@@ -544,11 +447,6 @@ class TerminalServer(Part[SavedTerminal]):
                 digests, contents = files
                 terminals[line.rollout_id] = SavedTerminal(line.log.with_files(digests), contents)
         return terminals
-
-    def _is_newest(self, name: str, in_snapshot: SavedTerminal) -> bool:
-        """Return whether a snapshot's terminal replaces the one that the log may have supplied."""
-        cached = self._recalled.by_rollout.get(name)
-        return self._log is None or cached is None or in_snapshot.log.extends(cached.log)
 
     def _on_recall(self, message: recovery.Recall) -> None:
         for name in list(self._open) if message.forget else ():

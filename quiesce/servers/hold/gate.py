@@ -25,9 +25,9 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.participants.gym.protocol import placement, wire
+from quiesce.participants.gym.protocol.recovery import SyncLog
 from quiesce.participants.gym.protocol.weights import HEADER as WEIGHTS_HEADER
 from quiesce.participants.gym.protocol.weights import WeightsState, pause_id
-from quiesce.servers.hold.baseline import CommitBaseline
 from quiesce.servers.hold.part import (
     Part,
     PartExport,
@@ -40,7 +40,6 @@ from quiesce.servers.hold.settings import ServerSettings
 from quiesce.servers.hold.writing import Syncing, Writer
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.format import names
-from quiesce.storage.parts.log import SMALL_BYTES
 from quiesce.util import strict
 from quiesce.util.jsontext import canonical
 from quiesce.util.logs import logger
@@ -110,7 +109,7 @@ class ServerGate:
     Attributes:
         settings: What the server was built from.
         root: The snapshot root as this server sees it.
-        has_private_root: Whether that is a folder of its own, which lacks most snapshots.
+        has_private_root: Whether that is a folder of its own, which has no snapshots.
         moved: Whether the part changed while the server had to be quiet.
         weights: The newest state of the weights that this server has received.
         on_weights: Called with the previous and the new state when `weights` changes, and when
@@ -145,12 +144,8 @@ class ServerGate:
         self._responses: dict[str, _RecordedOperation] = {}  # by event of HOLD
         self._straggler_deadline_s = math.inf
         place = placement.part_folder(part.kind, placement.check_server(part.name))
-        small_bytes = 0 if settings.saves_often else SMALL_BYTES
-        self._writer = Writer(
-            self.root, place, part, small_bytes, creates_drafts=settings.has_private_root
-        )
+        self._writer = Writer(self.root, place, part)
         self._syncing: dict[Fence, Syncing] = {}  # the background write of the last capture
-        self._baseline = CommitBaseline(self._writer)
         self._staged_state: Mapping[str, Any] = {}  # The part removes what it discards.
         self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
@@ -291,7 +286,6 @@ class ServerGate:
         self._expire_if_due()
         if self.closed:
             raise self._wrong_phase("precopy")
-        self._baseline.forget()  # The log may get lines that no snapshot has.
         return self._report(await self._writer.precopy(message))
 
     async def check_root(self, message: wire.Control) -> wire.Report:
@@ -305,13 +299,17 @@ class ServerGate:
         self._expire_if_due()
         return self._report(blockers=self.part.blockers() if self.closed else ())
 
-    async def compare(self, message: wire.Control) -> wire.Report:
-        """Return the status, and say whether the message's save has all of this server (S7)."""
-        report = self.status()
-        is_at_rest = self.fence == message.fence and not (self.closed or self._writer.is_writing)
-        if is_at_rest and self._baseline.matches(self.part, message):
-            return evolve(report, is_unchanged=True)
-        return report
+    async def compare(self, _: wire.Control) -> wire.Report:
+        return self.status()
+
+    async def sync_log(self, message: SyncLog) -> wire.Report:
+        """Bring the job's log up to date. That needs no hold, and in one it is the commit."""
+        if self.is_drained_for(message):
+            self.moved = False
+        return self._report(await self.part.sync_log(message))
+
+    def is_drained_for(self, message: wire.Control) -> bool:
+        return self.drained and message.fence == self.fence
 
     # -- messages that are meant to be repeated ------------------------------------------------
 
@@ -621,7 +619,6 @@ class ServerGate:
     async def _commit(self, write: _Write, message: wire.Commit) -> wire.Report:
         """Export the server's state, save it with `write`, and mark the save as committed."""
         export = self.part.export(message)
-        self._baseline.reset(message.fence, export)
         self.moved = False
         self._writing = task = asyncio.create_task(write(message, export, self._hold_ended))
         report = await task

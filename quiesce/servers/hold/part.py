@@ -24,6 +24,7 @@ from quiesce.fsm.ports.store import Fence, Location
 from quiesce.fsm.running import gc_control
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict, TrackedDicts
+from quiesce.participants.gym.protocol.recovery import SyncLog
 from quiesce.participants.gym.saved.chunked_records import Read, key_of
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import incarnation_name, read_identity
@@ -122,9 +123,13 @@ class Part[T](Protocol):
             Refused: The state cannot be saved.
         """
 
-    def tracks_all_changes(self) -> bool:
-        """Return whether `ahead` shows every change now, so that a save may be skipped (S7)."""
-        return False
+    async def sync_log(self, _: SyncLog, /) -> wire.Report:
+        """In a job, return once its log has this server's state, with the counts of the forecast.
+
+        Raises:
+            Refused: The state cannot be saved.
+        """
+        return wire.Report("")
 
     def before_ahead(self, message: wire.Control) -> Iterator[None]:
         """Collect the state that a save writes early, while the server is still running.

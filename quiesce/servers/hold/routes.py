@@ -96,6 +96,7 @@ class ControlPlane:
             **_checkpoint_routes(gate),
             f"{wire.CHECKPOINT}/capture": Route(wire.Commit, gate.capture, limits.LISTS_BYTES),
             f"{wire.CHECKPOINT}/sync": Route(wire.Control, gate.sync),
+            recovery.SYNC_LOG: Route(recovery.SyncLog, gate.sync_log, limits.LISTS_BYTES),
             wire.CHECK_ROOT: Route(wire.Control, gate.check_root),
             shutdown.ROUTE: Route(
                 shutdown.DelayShutdown,

@@ -15,12 +15,10 @@ class ServerSettings:
         name: The server's name in the trainer's list.
         root: The snapshot root.
         token: The bearer token of the control routes.
-        has_private_root: Whether the trainer cannot see `root`, so that files are copied to it.
-        saves_often: Let snapshots share even small records, so a save writes only changes.
+        has_private_root: Whether `root` is a folder of its own, which has no snapshots.
     """
 
     name: str
     root: Path | str
     token: str | None = field(repr=False)
     has_private_root: bool = False
-    saves_often: bool = False

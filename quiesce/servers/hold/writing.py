@@ -20,7 +20,6 @@ from attrs import evolve, frozen
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import FileEntry, RestoredRecords
 from quiesce.fsm.running import gc_control
-from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import Changes, DeltaSender, with_lists
 from quiesce.participants.gym.saved.chunked_records import rollout_of
@@ -32,8 +31,6 @@ from quiesce.servers.hold.part import (
     SavedLines,
     run_disk_io,
 )
-from quiesce.storage.disk import durable
-from quiesce.storage.disk.tree import remove_tree
 from quiesce.storage.format import names
 from quiesce.storage.parts.log import SMALL_BYTES, RecordBatch, RecordLog, SegmentedRecords
 from quiesce.storage.parts.part import PartFolder
@@ -57,22 +54,13 @@ Syncing = asyncio.Task[tuple[FileEntry, ...]]
 class Writer:
     """Writes one server's state into the folder `place` of each snapshot.
 
-    A collection of up to `small_bytes` is written again each time, as one plain file.
+    A collection of up to `SMALL_BYTES` is written again each time, as one plain file.
     """
 
-    def __init__(
-        self,
-        root: Path,
-        place: str,
-        part: Part[Any],
-        small_bytes: int = SMALL_BYTES,
-        *,
-        creates_drafts: bool = False,
-    ) -> None:
-        self._root, self._place, self._part = root, place, part
-        self._small_bytes = small_bytes
-        self._creates_drafts = creates_drafts  # In a shared root, only the trainer does (F5.4).
-        self._last_draft: str | None = None
+    def __init__(self, root: Path, place: str, part: Part[Any]) -> None:
+        self._root = root
+        self._place = place
+        self._part = part
         self._sender: DeltaSender | None = None  # tracks what the trainer already knows
         self._log = RecordLog(root)
         self._is_log_outdated = False
@@ -83,28 +71,6 @@ class Writer:
         self._warned = frozenset[str]()  # rollouts that were logged as left out, and still are
         self._lock = asyncio.Lock()
         self._stop_precopy = threading.Event()
-
-    @property
-    def is_writing(self) -> bool:
-        return self._lock.locked()
-
-    def may_have_drifted(self, export: PartExport, timeout_s: float) -> bool:
-        """Return whether a save might write a record whose version has not changed.
-
-        A slow codec blocks the event loop, so this gives up once the caller has stopped waiting.
-        """
-        deadline_s = now_s() + timeout_s
-        for name, keyed in export.records.items():
-            if isinstance(keyed, KeyedRecords) and keyed.may_drift:
-                stored = self._stored(name, keyed)
-                records = _Serializer(keyed, export.is_idle, {})
-                for key in keyed.versions.entries if stored.needs_comparing else ():
-                    serialized = records.line(key)
-                    if serialized is None or not stored.is_stored(key, serialized[1]):
-                        return True
-                    if now_s() >= deadline_s:
-                        return True
-        return False
 
     def continue_from(self, files: Mapping[str, SavedLines], activated: Mapping[str, Any]) -> None:
         """Let the next snapshot reuse unchanged records of the one that was restored.
@@ -117,7 +83,7 @@ class Writer:
         if self._lock.locked():  # A write from before the restore still uses the part's lines.
             return
         for name, lines in files.items():
-            if lines.size_bytes > self._small_bytes:
+            if lines.size_bytes > SMALL_BYTES:
                 versions = self._part.share(name, activated)
                 records = {
                     key: (versions.get(key, _OUTDATED), location)
@@ -271,7 +237,7 @@ class Writer:
         return evolve(export.without(failed), is_idle=export.is_idle)
 
     def _stored(self, name: str, keyed: KeyedRecords) -> SegmentedRecords:
-        return self._log.collection(name, self._small_bytes, may_drift=keyed.may_drift)
+        return self._log.collection(name, SMALL_BYTES, may_drift=keyed.may_drift)
 
     async def _stale_keys(self, name: str, keyed: KeyedRecords) -> list[str]:
         """Return the keys of a collection that neither the log nor the restored snapshot has."""
@@ -344,8 +310,6 @@ class Writer:
     ) -> tuple[FileEntry, ...]:
         """Write the server's files into a snapshot folder, and return their entries."""
         target = PartFolder(root, folder, self._place)
-        if self._creates_drafts:
-            self._create_draft(root, folder)
         if target.sealed:
             raise Refused(wire.CONFLICT, f"{folder}: {names.SEALED}")
         with target as part:
@@ -362,17 +326,6 @@ class Writer:
             _append(root, log, rest)
             log.link_into(part, keyed)
         return part.files
-
-    def _create_draft(self, root: Path, folder: str) -> None:
-        """Create the folder for a new save, on a server that shares no disk with the trainer.
-
-        This server's local copy of the previous save is deleted first.
-        """
-        previous, self._last_draft = self._last_draft, folder
-        if previous is not None:  # Aborted saves would otherwise fill the disk.
-            with contextlib.suppress(OSError):
-                remove_tree(root / previous / self._place)
-        durable.close(durable.open_below(root, (folder,), make_from=0))
 
 
 def _append(_: Path, log: RecordLog, batches: Mapping[str, RecordBatch]) -> None:

@@ -24,7 +24,7 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import blame, ends, recovery, wire, work
-from quiesce.participants.gym.protocol.log_keys import session_key
+from quiesce.participants.gym.protocol.log_keys import HOME, session_key
 from quiesce.servers.http.asgi import App, decoded, encoded, number_in, to_response
 from quiesce.servers.resource.calls import headers_in
 from quiesce.storage.disk.appender import GroupCommit
@@ -74,6 +74,7 @@ class _Member(Struct):
 
 @define(eq=False)
 class _Group:
+    name: str = ""
     members: dict[str, _Member] = field(factory=dict)
     logged: dict[str, bytes] = field(factory=dict)  # the newest line of each member
     ended_s: float = -math.inf  # when a call was last answered
@@ -152,7 +153,8 @@ class GroupAnswers:
         return member
 
     async def _serve(self, headers: Mapping[str, str], scope: Any, receive: Any, send: Any) -> None:
-        group = self._by_name.setdefault(headers.get(recovery.GROUP, ""), _Group())
+        group_name = headers.get(recovery.GROUP, "")
+        group = self._by_name.setdefault(group_name, _Group(group_name))
         lineage = number_in(headers, wire.LINEAGE) or 0
         member = self._join(group, headers.get(wire.ROLLOUT, ""), lineage)
         name, *others = headers[recovery.UNANSWERED].split()
@@ -217,12 +219,13 @@ class GroupAnswers:
                     changed += [(member, data)] if data else []
         # A write may be cut off anywhere, so no answer precedes the line that names a call.
         names = [(member, member.encoded(with_answers=False)) for member, _ in changed[1:]]
-        lines = [
-            json_line(JOURNAL, session_key(it.rollout_id, it.lineage, self._service), data)
-            for it, data in (*names, *changed)
-        ]
+        lines = [self._line(member, data) for member, data in (*names, *changed)]
         if lines and self._sink is not None:
             await self._sink.append_alone(lines)
+
+    def _line(self, member: _Member, data: bytes) -> bytes:
+        key = session_key(member.rollout_id, member.lineage, self._service)
+        return json_line(JOURNAL, key, data, tag={HOME: self._by_rollout[member.rollout_id].name})
 
 
 class _Recording:

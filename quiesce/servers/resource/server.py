@@ -102,6 +102,7 @@ from quiesce.servers.resource.sessions import (
     with_rebuilt_by,
 )
 from quiesce.servers.resource.shared_calls import SharedCalls
+from quiesce.servers.resource.shared_log import ALL_ROLLOUTS, SharedStateLog
 from quiesce.util.logs import logger
 from quiesce.util.parsing import check_choice
 from quiesce.util.reply import Reply
@@ -135,7 +136,8 @@ class ResourceSettings(ServerSettings):
         reports_work: With `models`, whether responses say how long the app has worked on them.
         marks_app_errors: Whether the app's own errors are marked as such, and so are no outage.
         middleware: Wraps the handler of all requests outside the control routes.
-        log: The job's row log, to which sessions are appended between snapshots (F14).
+        log: The job's row log, which takes the place of its part (F14).
+        involves_all: Whether all rollouts depend on shared state as soon as one uses it.
     """
 
     app: App
@@ -155,6 +157,7 @@ class ResourceSettings(ServerSettings):
     marks_app_errors: bool = False
     middleware: Callable[[App], App] | None = None
     log: LogSink | None = None
+    involves_all: bool = False
 
 
 def _checked_mode(settings: ResourceSettings) -> Mode:
@@ -181,6 +184,8 @@ class ResourceServerCore(Part[ResourceSession]):
     _generations = itertools.count()
     _has_warned_of_effect = False
     _answers: GroupAnswers | None = None
+    _log: SessionLog | None = None
+    _shared_log: SharedStateLog | None = None
 
     def __init__(self, settings: ResourceSettings) -> None:
         self.mode = _checked_mode(settings)
@@ -207,11 +212,7 @@ class ResourceServerCore(Part[ResourceSession]):
             agents_rerun=settings.agents_rerun,
             queue=self._queue,
         )
-        self._log: SessionLog | None = None
-        service = placement.service_of(self.name)
-        if settings.log is not None and self.mode != "stateless":
-            self._log = SessionLog(settings.log, service, self._sessions, self._part)
-            self._part.on_change = self._log.note_change
+        self._open_log(settings)
         self._overdue: dict[str, object] = {}  # by rollout, the call that a hold gave up on
         self._staged = {}
         self._calls, self._reply_cache = CallTracker(), ReplyCache()
@@ -227,7 +228,7 @@ class ResourceServerCore(Part[ResourceSession]):
             self._prepare_for_outside_state()
         self.gate = ServerGate(self, settings)
         self._recovery_cache = RecoveryCache[ResourceSession](
-            self.gate, self._on_recall, self._is_worth_caching
+            self.gate, self._on_recall, lambda _, session: session.revision
         )
         self._reads = frozenset(
             [settings.reads] if isinstance(settings.reads, str) else settings.reads
@@ -259,8 +260,23 @@ class ResourceServerCore(Part[ResourceSession]):
         if settings.middleware is not None:
             serve = settings.middleware(serve)
         if (settings.models or settings.log is not None) and self.mode == "stateless":
+            service = placement.service_of(self.name)
             serve = self._answers = GroupAnswers(serve, settings.log, service, self._reads)
         self.app = ControlPlane(serve, self.gate, self.capabilities, settings.token, extra)
+
+    def _open_log(self, settings: ResourceSettings) -> None:
+        service = placement.service_of(self.name)
+        if settings.log is not None and self._shared:
+            self._shared_log = SharedStateLog(
+                settings.log, service, involves_all=settings.involves_all
+            )
+        elif settings.log is not None and self.mode != "stateless" and self.isolation != "shared":
+            self._log = SessionLog(settings.log, service, self._sessions, self._part)
+            self._part.on_change = self._log.note_change
+
+    async def _note_use(self, rollout_id: str) -> None:
+        if self._shared_log is not None:
+            await self._shared_log.note_use(rollout_id)
 
     def _may_wait(self, path: str) -> bool:
         """Return whether a call may wait for other rollouts, for all that the tool declares."""
@@ -350,6 +366,8 @@ class ResourceServerCore(Part[ResourceSession]):
         self._calls_without_rollout += 1
         try:
             with self._timing("a client outside the rollouts"):
+                if wire.PROBE not in headers_in(scope):
+                    await self._note_use(ALL_ROLLOUTS)  # It may serve any of them.
                 await self.inner(scope, receive, send_when_logged)
         finally:
             self._calls_without_rollout -= 1
@@ -601,6 +619,7 @@ class ResourceServerCore(Part[ResourceSession]):
         With `on_started`, other calls may join this one, and it returns once all have ended.
         """
         rollout_id = caller.rollout_id
+        await self._note_use(rollout_id)
         identity = RequestIdentity.of(request)
         session = self._session_for(caller)
         if caller.has_newer_history(session.run, session.lineage):
@@ -1071,7 +1090,7 @@ class ResourceServerCore(Part[ResourceSession]):
         return self.gate.status()
 
     async def _cache_logged(self, message: recovery.Logged) -> wire.Report:
-        """Use the sessions from a job's log now, or cache them for the recall that follows."""
+        """Stage the sessions from a job's log, or cache them for the recall that follows."""
         try:
             if self._answers is not None:
                 self._answers.load(message.lines)
@@ -1079,34 +1098,11 @@ class ResourceServerCore(Part[ResourceSession]):
             logged, _ = saved.read_and_check(lambda _: map(json.loads, message.lines.split("\n")))
         except ValueError as problem:
             raise Refused(wire.BAD_REQUEST, f"lines: {problem}") from None
-        if not message.ends_restore:
+        if message.ends_restore:
+            self._staged |= logged
+        else:
             self._recovery_cache.add(logged)
-            return self.gate.status()
-        for rollout_id, copy in logged.items():
-            self._restore_if_newer(rollout_id, copy)
-            await asyncio.sleep(0)  # A blocking codec may be slow.
         return self.gate.status()
-
-    def _restore_if_newer(self, rollout_id: str, copy: ResourceSession) -> None:
-        """Replace a restored session with the log's, before any call reaches it (F14.7)."""
-        session = self._sessions.entries.get(rollout_id)
-        if session is not None:
-            is_same = copy.position == session.position and _hash_of(copy) == session.imported
-            if is_same or copy.position < session.position:
-                return
-        self._forget(rollout_id)
-        if self._states.try_import(rollout_id, copy.state):
-            copy.run = wire.RunId(self._oldest_incarnation, copy.run.attempt_index)
-            self._part.note_import(copy, copy.state)
-            copy.state = None
-            copy.lines = None
-            self._sessions.put(rollout_id, copy)
-        self.gate.touch()
-
-    def _is_worth_caching(self, rollout_id: str, session: ResourceSession) -> bool:
-        """Return whether a snapshot's session has calls, and is newer than any from the log."""
-        cached = self._recovery_cache.by_rollout.get(rollout_id) if self._settings.log else None
-        return bool(session.revision) and (cached is None or cached.position < session.position)
 
     def _on_recall(self, message: recovery.Recall) -> None:
         """Drop all sessions if the trainer says that this server was declared lost (L7)."""
@@ -1179,23 +1175,30 @@ class ResourceServerCore(Part[ResourceSession]):
 
         Raises Refused if they share state that a failed call may have left half changed.
         """
-        if self._shared:
-            torn = [name for name, session in self._sessions.entries.items() if session.uncertain]
-            if torn:
-                raise Refused(
-                    wire.UNCERTAIN,
-                    "Cannot save the shared state, because calls of these rollouts failed "
-                    f"midway: {', '.join(torn[:100])}",
-                )
+        self._check_not_torn()
         # A call without a rollout may have changed any session.
         self._part.global_changes += bool(self._calls_without_rollout)
         self._part.global_changes += bool(self._shared_calls.skipped)
         self._part.refresh_changed()
         return self._part.export()
 
-    def tracks_all_changes(self) -> bool:
-        """Return whether only a session's own calls can change it."""
-        return not (self.isolation == "shared" or self._calls_without_rollout)
+    async def sync_log(self, message: recovery.SyncLog) -> wire.Report:
+        is_held = self.gate.is_drained_for(message)
+        if self._shared_log is not None and is_held:
+            self._check_not_torn()
+            await self._shared_log.write(self._part.shared_boundaries())
+        elif self._log is not None:
+            await self._log.sync(exports_all=is_held)
+        return wire.Report("", counts=self._part.forecast_counts())
+
+    def _check_not_torn(self) -> None:
+        torn = [name for name, session in self._sessions.entries.items() if session.uncertain]
+        if torn and self._shared:
+            raise Refused(
+                wire.UNCERTAIN,
+                "Cannot save the shared state, because calls of these rollouts failed "
+                f"midway: {', '.join(torn[:100])}",
+            )
 
     def before_ahead(self, _: wire.Control) -> Iterator[None]:
         """Refresh what is saved of each session before a pause, yielding after each one."""
@@ -1229,16 +1232,16 @@ class ResourceServerCore(Part[ResourceSession]):
             self._states.try_drop(rollout_id)
         self._oldest_incarnation, self._reply_cache = incarnation, ReplyCache()
         self._recovery_cache.clear()
+        # A job's restore has brought all sessions that a recall could.
+        self._recovery_cache.has_received_recall |= self._settings.log is not None
         self._generation = next(self._generations) if self._used else self._generation
         self._sessions.replace_all({})
-        for session in self._staged.values() if self._log else ():
-            session.imported = _hash_of(session)
         restored = {
             name: session
             for name, session in self._staged.items()
             if name in running or self._states.try_import(name, session.state)
         }
-        # Run numbers decide between a saved and a logged session, so a restore must not raise them.
+        # A job's next run must count as a later one, which logs the session anew (F14.8).
         skipped_runs = 1 if self._settings.log is None else 0
         for name, session in restored.items():
             session.run = wire.RunId(incarnation, session.run.attempt_index + skipped_runs)
@@ -1337,10 +1340,6 @@ def _with_state_of(session: ResourceSession, reply: Reply) -> Reply:
     """Add headers that say which state a call has found, if it has changed nothing."""
     reply = with_chain(with_rebuilt_by(reply, session.rebuilt_by), session.chain)
     return at_revision(reply, session.revision)
-
-
-def _hash_of(saved_session: ResourceSession) -> int:
-    return hash(json.dumps(saved_session.state))
 
 
 def _is_model_error(path: str, body: bytes, reply: Reply) -> bool:

@@ -87,6 +87,13 @@ class SessionLog:
         """Return once the log has every session as it is now, or says that it may not."""
         await self._commit_all(())
 
+    async def sync(self, *, exports_all: bool) -> None:
+        """Log what slow codecs have left out, as far as their share of time allows, or all."""
+        if exports_all:
+            await self._part.export_all()
+        self.note_change_to_all()
+        await self._write_exportable()
+
     async def write_doubts(self) -> None:
         """Log only that the sessions may lack a change, as exports would slow a stream down."""
         await self._write_doubts(self._part.global_changes)

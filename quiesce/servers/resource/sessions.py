@@ -103,7 +103,6 @@ class ResourceSession:
         next_export_s: When that codec may export it again.
         log: The requests that rebuild it.
         state: What its codec exported, until a restore has imported it.
-        imported: With a log, the hash of that state.
         chain: A digest of its mutations and their responses, or "" before the first.
         rebuilt_by: The rebuild that has made its last change, if one has (L5).
         rewind: Identifies its last rewind, or is 0.
@@ -124,7 +123,6 @@ class ResourceSession:
     next_export_s: float = -math.inf
     log: RequestLog = field(factory=RequestLog)
     state: Any = None
-    imported: int | None = None
     chain: str = ""
     rebuilt_by: str = recovery.NOT_REBUILT
     rewind: int = 0
@@ -303,6 +301,16 @@ class SessionsPart(ExportCache):
             if self._queue is not None:
                 await self._queue.until_idle(name)
 
+    def shared_boundaries(self) -> dict[str, Boundary]:
+        """Return all sessions of a held server. Raises Refused if its codec fails."""
+        sessions = self._sessions.entries.items()
+        return {name: session.pinned or self._export(name, session) for name, session in sessions}
+
+    def forecast_counts(self) -> dict[str, int]:
+        """Return the entries for `Report.counts` that say what a crash would cost (W80)."""
+        count = len(self._sessions.entries)
+        return {self.forecast_key: count} if self.forecast_key and count else {}
+
     def must_wait_to_export(self, session: ResourceSession) -> bool:
         """Return whether `newest_boundary` lacks a call only because exports have cost too much."""
         last = session.exported
@@ -456,8 +464,6 @@ class SessionsPart(ExportCache):
     def export(self) -> PartExport:
         """Return the sessions' records and revisions for a snapshot."""
         counts = part_counts(self._revisions.entries, self._restarts)
-        if self.forecast_key and self._revisions.entries:
-            counts[self.forecast_key] = len(self._revisions.entries)
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         may_drift = self._mode == "export"
         records = {"sessions": KeyedRecords(self._lines.versions, self._lines.line, may_drift)}

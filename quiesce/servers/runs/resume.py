@@ -89,12 +89,8 @@ def recovered_state(
     """Return the newest state from which a recovery can continue, or None if there is none.
 
     It prefers this server's own state, then the write-ahead journal, and then the snapshot (L6).
-    What a restore has left on this server counts as the snapshot's.
     """
     own = state.suspended_state if isinstance(state, ServerRun) else state
-    is_restored = state.restored if isinstance(state, RetainedResult) else own is state
-    if request.logged and is_restored and own is not None:
-        own, in_snapshot = logged, own
     best_first: Iterable[Saved | None] = (
         (own, in_snapshot)
         if isinstance(in_snapshot, RetainedResult)

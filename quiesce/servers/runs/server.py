@@ -21,6 +21,7 @@ from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR, RunError
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read_logged_run
+from quiesce.participants.gym.saved.logged_results import read_logged_result
 from quiesce.replay.work_time import HoldTimes
 from quiesce.servers.hold.gate import ServerGate
 from quiesce.servers.hold.part import Part, PartExport
@@ -86,9 +87,10 @@ class RunSettings(ServerSettings):
         attached_tools: Those of them in whose sessions a replay may continue, each with the
             function that checks a session, if it has one.
         parallel_tools: For each tool whose calls may overlap, whether a codec exports it (W97).
+        group_tools: The tools at which the members of a group share a replica.
         max_blocked_s: By tool, how long another call or its codec may block it.
         locate: Returns where a policy server runs. At another place, it counts as another (L10).
-        log: The job's row log, which takes the place of the files of `write_ahead` (F14).
+        log: The job's row log, which takes the place of its part and of `write_ahead` (F14).
     """
 
     servers: Mapping[str, str]
@@ -104,6 +106,7 @@ class RunSettings(ServerSettings):
     unsaved_tools: frozenset[str] = frozenset()
     attached_tools: Mapping[str, Attach | None] = field(factory=dict)
     parallel_tools: Mapping[str, bool] = field(factory=dict)
+    group_tools: frozenset[str] = frozenset()
     max_blocked_s: Mapping[str, float] = field(factory=dict)
     locate: Callable[[str], object] | None = None
     log: LogSink | None = None
@@ -124,6 +127,7 @@ def _router_for(settings: RunSettings, own_app: App | None) -> ServiceRouter:
         attached=settings.attached_tools,
         irreversible=settings.irreversible_tools if settings.call_retries else frozenset(),
         parallel=settings.parallel_tools,
+        by_group=settings.group_tools,
         max_blocked_s=settings.max_blocked_s,
         retries=retries,
         locate=settings.locate,
@@ -190,9 +194,9 @@ class RunServer[R: ServerRun](Part[SavedRun | RetainedResult]):
         calls = tuple(sorted(self._router.urls))
         return self.gate.capabilities(self.mode, self.isolation, calls=calls)
 
-    async def _status(self, message: wire.Control) -> wire.Report:
+    async def _status(self, _: wire.Control) -> wire.Report:
         """Report the pause state, with the counts of calls that wait to be sent again."""
-        report = await self.gate.compare(message)
+        report = self.gate.status()
         waiting = +self._router.retries.waiting
         return evolve(report, counts={**report.counts, **waiting})
 
@@ -316,21 +320,26 @@ class RunServer[R: ServerRun](Part[SavedRun | RetainedResult]):
         """Act on a request before it starts or joins a run. The base class does nothing."""
 
     async def _prepare_recovery(self, request: wire.RunRequest) -> SavedRun | None:
-        """Read what a lost server has left of the run, and return its write-ahead journal."""
-        written = await self._write_ahead.read(request) if self._write_ahead else None
-        if written or not request.logged:
-            return written
+        """Return what a lost run has written ahead, to its own file or to the job's log."""
+        if self._write_ahead is not None:
+            return await self._write_ahead.read(request)
+        if not request.logged:
+            return None
         try:
-            return self._read_logged(request)
+            records = list(map(json.loads, request.logged.split("\n")))
+            if (result := read_logged_result(records)) is None:
+                return self._read_logged(request, records)
         except (TypeError, ValueError) as problem:
             raise Refused(
                 wire.BAD_REQUEST,
                 f"The logged journal of {request.rollout_id} is invalid: {problem}",
             ) from None
+        self._recovery_cache.add({request.rollout_id: result})
+        return None
 
-    def _read_logged(self, request: wire.RunRequest) -> SavedRun | None:
-        """Return the run whose lines the request has brought, if usable. Raises ValueError."""
-        return read_logged_run(map(json.loads, request.logged.split("\n")), request.rollout_id)
+    def _read_logged(self, request: wire.RunRequest, records: list[Any]) -> SavedRun | None:
+        """Return the run whose records the request has brought, if usable. Raises ValueError."""
+        return read_logged_run(records, request.rollout_id)
 
     async def _reply_of(self, run: ServerRun) -> wire.RunReply:
         return await self._when_released(run, run.reply)
@@ -386,6 +395,7 @@ class RunServer[R: ServerRun](Part[SavedRun | RetainedResult]):
         if isinstance(state, ServerRun):
             state.cancel(wire.STALE_ATTEMPT, f"It was replaced by run {request.run}.")
         plan = plan_for(request, saved)
+        self._router.groups[request.rollout_id] = request.group or request.rollout_id
         run = self._new_run(request, plan, saved)
         if self._records_requests and not run.journal.task:
             run.journal.task = json.dumps(request.task)  # before its loop can change it
@@ -586,6 +596,15 @@ class RunServer[R: ServerRun](Part[SavedRun | RetainedResult]):
         """Return each run as of its last boundary, and the results (H5)."""
         self._part.refresh_changed()
         return self._part.export()
+
+    async def sync_log(self, _: recovery.SyncLog) -> wire.Report:
+        # Until its verdict, a journal says that the cancelled call has met an outage.
+        runs = [run for run in self._runs() if not run.awaits_verdict]
+        if self._journal_log is not None:
+            await self._journal_log.write(*runs)
+        self._part.mark_changed_journals()
+        self._part.refresh_changed()
+        return self._part.export().report
 
     def give_up(self) -> None:
         """Stop making the save wait for calls, and hold back their replies instead."""

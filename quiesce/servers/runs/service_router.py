@@ -37,6 +37,7 @@ class ServiceRouter:
 
     Attributes:
         reached: The services that have been reached at least once.
+        groups: The name of each rollout's group.
         retries: Judges failed calls, and repeats them in a job.
 
     Raises:
@@ -54,6 +55,7 @@ class ServiceRouter:
         attached: Mapping[str, Attach | None] = {},
         irreversible: frozenset[str] = frozenset(),
         parallel: Mapping[str, bool] = {},
+        by_group: frozenset[str] = frozenset(),
         max_blocked_s: Mapping[str, float] = {},
         retries: Retries | None = None,
         locate: Callable[[str], object] | None = None,
@@ -76,6 +78,8 @@ class ServiceRouter:
         self.attached = attached
         self.irreversible = irreversible
         self.parallel = parallel
+        self._by_group = by_group
+        self.groups: dict[str, str] = {}
         self.retries = retries or Retries(repeats=False)
         self.locate = locate or (lambda _: None)
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
@@ -119,6 +123,9 @@ class ServiceRouter:
         replicas = self.services[service]
         if len(replicas) == 1:
             return replicas[0]
+        if service in self._by_group:
+            group = self.groups.get(rollout_id, rollout_id)
+            return placement.home(group, {*replicas} - self._lost or replicas)
         server = self._displaced.get(rollout_id, {}).get(service)
         server = server or placement.home(rollout_id, replicas)
         if server in self._lost and (others := {*replicas} - self._lost):
@@ -212,7 +219,8 @@ class ServiceRouter:
             self.canceller.interrupt(server)
 
     def forget(self, rollout_id: str) -> None:
-        """Forget which replacement replicas the rollout was moved to."""
+        """Forget the rollout's group, and which replacement replicas it was moved to."""
+        self.groups.pop(rollout_id, None)
         self._displaced.pop(rollout_id, None)
 
     def reset_routes(self) -> None:

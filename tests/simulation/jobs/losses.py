@@ -91,7 +91,7 @@ def _kill_windows_s(reply: Completion, job: Execution) -> list[tuple[float, floa
 
 def _was_killed(reply: Completion, job: Execution) -> bool:
     """Return whether a process that held the reply died before a save was due."""
-    if job.machine.writes_ahead and reply in job.machine.received():
+    if reply in job.machine.received():
         return False
     windows_s = _kill_windows_s(reply, job)
     # Nothing is saved while a process is blocked, or during a weight update.

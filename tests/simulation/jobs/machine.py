@@ -22,7 +22,6 @@ from quiesce.jobs.launching.servers import (
     ServerContext,
     redirected,
     sink_factory_of,
-    writes_ahead,
 )
 from quiesce.jobs.lifecycle.runtime import BACKEND
 from quiesce.participants.data_plane.log_participant import LogPart
@@ -78,7 +77,6 @@ class Machine:
         self.outside = Process("outside")
         self.trainer = Process(TRAINER, "dead")
         self.servers: list[str] = []
-        self.writes_ahead = True
         self._imports = []
         self._second_probes = SecondProbes()
         for name in ("model", "judge", "backup"):
@@ -159,10 +157,9 @@ class Machine:
                 return outage.refuse(request)
         return await self.wire.handle_async_request(request)
 
-    def _backend(self, store, root, specs, cluster):
-        self.writes_ahead = writes_ahead(specs)
-        plane = LogDataPlane(root, segment_bytes=8192, writes_ahead=self.writes_ahead)
-        return SimulatedLauncher(self, store, root, specs), LogPart(plane)
+    def _backend(self, store, specs, cluster):
+        plane = LogDataPlane(store.root, segment_bytes=8192)
+        return SimulatedLauncher(self, store, store.root, specs), LogPart(plane)
 
     def _run(self, main):
         """Stand in for `asyncio.run`, in a new process. Raises `Killed` if that is killed."""

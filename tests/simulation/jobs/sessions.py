@@ -73,8 +73,6 @@ def _is_rerun_that_scouts(session: Session, successor: Session, job: Execution) 
 def _may_lose_track(session: Session, kill: Fault, job: Execution) -> bool:
     """Return whether the manual lets this kill cost a rollout its session."""
     setup = job.machine.case.setup
-    if not job.machine.writes_ahead:  # The session may be ahead of the snapshot.
-        return True
     first = next(it for it in job.machine.service.sessions.values() if it.caller == session.caller)
     # The ids of a rollout that runs again are not recorded, and neither is the order of such calls.
     if setup.tool == "attached" and (session is not first or setup.parallel_calls):
@@ -121,4 +119,4 @@ def _must_be_closed(session: Session, kills: list[Fault], job: Execution) -> boo
     if setup.tool != "client" or job.took_s is None:
         return False
     is_continued = not (session.caller.startswith("test") and job.record.outdated_extras)
-    return not kills or (job.machine.writes_ahead and bool(session.calls) and is_continued)
+    return not kills or (bool(session.calls) and is_continued)
