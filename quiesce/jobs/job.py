@@ -107,8 +107,8 @@ class Job:
     """Plays the rollouts of a training job, and continues them after a crash.
 
     Use it with `async with`. That starts the servers, and restores the job if its folder has a
-    snapshot. Inside the block it saves as often as is cheap, at most once a second. When the block
-    ends it saves once more and stops the servers. SIGTERM does the same, and raises `Preempted`.
+    snapshot. Inside the block it logs every turn. When the block ends it takes a snapshot and
+    stops the servers. SIGTERM does the same, and raises `Preempted`.
 
     Args:
         folder: Where the job is saved. A store, such as a `BucketStore`, works too.
@@ -139,7 +139,7 @@ class Job:
         workers: How many processes run agents.
         cluster: "ray" runs the servers on the Ray cluster of this node. The head's address, or a
             `RayCluster` with more options, works too. By default they run on this machine.
-        data_plane: A TransferQueue to hold the tokens, from `quiesce.transfer_queue.start` or
+        data_plane: A TransferQueue that gets the tokens too, from `quiesce.transfer_queue.start` or
             `connect`, or the participant that saves it. No other job may use it.
         api_key: The key to send to the model server with calls that have none of their own.
         timeout_s: The time limit of each rollout, in seconds or as in "30m". Pauses and waits for a
@@ -332,8 +332,8 @@ class Job:
         """What crashes and outages have cost so far, such as `turns_redone`, for your logger.
 
         `would_continue`, `would_run_again`, `would_go_back`, `would_start_over` and
-        `would_repeat_effects` count the unfinished rollouts of the last snapshot by what a crash
-        would do to them.
+        `would_repeat_effects` count the unfinished rollouts by what a crash would do to them, as
+        of at most 30 s ago.
         """
         return self._check_running().engine.costs()
 

@@ -9,21 +9,12 @@ import shutil
 import signal
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 
 import httpx
 import pytest
-from starlette.applications import Starlette
-from starlette.responses import Response
-from starlette.routing import Route
 
 import quiesce
 from quiesce import FolderStore
-from quiesce.checks import virtual_time
-from quiesce.fsm.ports.outcome import Skipped, SkipReason
-from quiesce.fsm.running.timing import now_s
-from quiesce.jobs.lifecycle.engine import JobEngine
-from quiesce.object_store import BucketStore
 from quiesce.participants.controller.evidence import FailureEvidence
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
@@ -32,9 +23,8 @@ from quiesce.servers.http.limits import CALL_BYTES
 from quiesce.storage.journal.journal import STEP
 from quiesce.storage.parts.shared_log import SEGMENT_BYTES
 from tests.jobs import agents, timed_agents
-from tests.jobs.model import served, until
+from tests.jobs.model import until
 from tests.jobs.support import WRITING_AHEAD, descendants, expected, options, tasks_of
-from tests.token_mode.fake_vllm import Vllm
 
 TASKS = tasks_of(1)
 RESULTS = [[expected(task, 0), expected(task, 1)] for task in TASKS]
@@ -368,32 +358,6 @@ async def test_a_judge_of_pairs_is_marked_unless_its_path_only_reads(model, tmp_
     assert [one.uncertain_session for one in group] == [False, not reads, False, False]
 
 
-@pytest.mark.parametrize("victim", ["job", "worker"])
-@pytest.mark.parametrize("reads", [(), ["/rank"]])
-async def test_without_the_log_a_judges_repeated_call_is_marked(model, tmp_path, victim, reads):
-    tools = {agents.TOOL: quiesce.Tool(agents.group_judge, mode="stateless", reads=reads)}
-    more = judge_options(model, tmp_path) | {"tools": tools, "workers": 1}
-    async with (
-        job_in(tmp_path / "run", model, participants=[Paused()], **more) as job,
-        playing(job, model, holds=lambda _, turn: turn == 1, held=0, tasks=TASKS[:1]) as play,
-    ):
-        await until(lambda: judge_calls(tmp_path) == 4)
-        answer(tmp_path, [0])
-        await until(lambda: model.held)
-        await job.save()
-        folder = crash(tmp_path / "run")
-        if victim == "worker":
-            os.kill(a_worker(), signal.SIGKILL)
-            await until(lambda: judge_calls(tmp_path) == 7)
-            answer(tmp_path)
-            model.release()
-            [group] = await play
-        answer(tmp_path)
-    if victim == "job":
-        [group] = await continued(folder, model, tasks=TASKS[:1], participants=[Paused()], **more)
-    assert [one.uncertain_session for one in group] == [False, *[not reads] * 3]
-
-
 async def test_a_call_that_its_judges_crash_has_cut_off_is_marked(model, tmp_path):
     async with judging(model, tmp_path) as (_, play):
         answer(tmp_path, [0])
@@ -499,22 +463,6 @@ async def test_a_first_save_that_aborts_is_tried_again(model, tmp_path, monkeypa
     assert model.repeated == set()
 
 
-@pytest.mark.parametrize("unlogged", [None, "participant", "bucket"])
-async def test_snapshots_are_rare_only_if_the_log_has_all_work(model, tmp_path, unlogged):
-    has_log = unlogged is None
-    participants = [Cache()] if unlogged == "participant" else []
-    more = {"config": {"max_lost_share": 0.99}, "participants": participants}
-    store = tmp_path / "run"
-    if unlogged == "bucket":
-        (tmp_path / "bucket").mkdir()
-        store = BucketStore(f"file://{tmp_path}/bucket", store)
-    async with job_in(store, model, **more) as job, playing(job, model):
-        outcomes = []
-        job.engine.listen(outcomes.append)
-        await until(lambda: job.engine.status()["interval_s"] == 30 or len(outcomes) > 2)
-        assert (job.engine.status()["interval_s"] == 30) == has_log
-
-
 async def log_much(task, *, model):
     """Add `size_bytes` to the journal, and little to the rows."""
     quiesce.step(lambda: os.urandom(task["size_bytes"] // 2).hex())()
@@ -590,20 +538,6 @@ async def test_a_tail_that_outgrows_its_snapshot_brings_the_next_one(
     assert isinstance(outcomes[0], quiesce.Saved)
 
 
-@pytest.mark.parametrize(
-    ("reason", "waited_s"), [(SkipReason.OPTIMIZER_COMMIT, 1), (SkipReason.NO_ROOM, 20)]
-)
-def test_only_a_failed_save_makes_an_outgrown_tail_wait(reason, waited_s):
-    async def main():
-        engine = SimpleNamespace(tail_outgrown=asyncio.Event())
-        engine.tail_outgrown.set()
-        began_s = now_s()
-        await JobEngine._wait_for_next_save(engine, 20, Skipped(reason))
-        return now_s() - began_s
-
-    assert virtual_time.run(main()) == pytest.approx(waited_s, abs=0.1)
-
-
 async def test_a_snapshot_leaves_out_the_journals_of_finished_rollouts(model, tmp_path):
     outcomes = []
     # With one rollout at a time, each segment has rows that are still needed.
@@ -611,26 +545,6 @@ async def test_a_snapshot_leaves_out_the_journals_of_finished_rollouts(model, tm
         job.engine.listen(outcomes.append)
         await job.play(1, tasks_of(1, 16, size_bytes=SEGMENT_BYTES // 4))
     assert outcomes[0].size_bytes < 2 * SEGMENT_BYTES
-
-
-async def test_token_mode_keeps_its_snapshots_for_unfinished_replies(tmp_path, capfd):
-    vllm = Vllm()
-
-    async def forward(request):
-        sent = httpx.Request(request.method, str(request.url), content=await request.body())
-        response = await vllm.handle_async_request(sent)
-        return Response(response.content, response.status_code, response.headers)
-
-    with served(Starlette(routes=[Route("/{_:path}", forward, methods=["GET", "POST"])])) as url:
-        agent = partial(agents.say_hello, model=f"{url}/v1")
-        settings = options(url, agent=agent, tools={}, config={"max_lost_share": 0.99})
-        async with quiesce.Job(tmp_path, **settings) as job:
-            await job.play(1, TASKS)
-            outcomes = []
-            job.engine.listen(outcomes.append)
-            await until(lambda: job.engine.status()["interval_s"] == 30 or len(outcomes) > 2)
-            assert job.engine.status()["interval_s"] < 30
-    assert "Token mode is on" in capfd.readouterr().err
 
 
 async def test_a_reply_is_logged_before_the_agent_acts_on_it(model, tmp_path):
@@ -1003,12 +917,12 @@ async def test_a_crash_in_the_snapshots_of_a_checkpoint_repeats_no_reply(
     assert "anchor" not in caplog.text.lower()
 
 
-async def test_restarts_that_cannot_use_the_log_keep_the_newest_turns(model, tmp_path, monkeypatch):
+async def test_restarts_that_send_no_run_keep_the_newest_turns(model, tmp_path):
     async with job_in(tmp_path / "run", model) as job, playing(job, model, holds=lambda _, n: n):
         folder = crash(tmp_path / "run")
-    for _ in range(2):  # Neither sends a run, so only the logged journals have the turns.
+    for _ in range(2):
         async with job_in(folder, model):
-            monkeypatch.setattr("quiesce.jobs.job.can_hold_log", lambda _: False)
+            pass
     await until(lambda: not model.held)
     async with job_in(folder, model) as job, playing(job, model):
         pass
@@ -1101,39 +1015,3 @@ async def test_a_cache_comes_from_the_snapshot_and_the_rollouts_from_the_log(mod
             folder = crash(tmp_path / "run")
     assert results(await continued(folder, model, participants=[cache])) == RESULTS
     assert (cache.trained, model.repeated) == (["saved"], set())
-
-
-class Paused(quiesce.Participant):
-    name = "paused"
-
-    async def prepare(self, attempt):
-        pass
-
-
-class Called(quiesce.Participant):
-    name = "called"
-    called_by = frozenset({"gym"})
-
-
-@pytest.mark.parametrize("obstacle", [Paused, Called, "judge with replicas", "shared state"])
-async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
-    model, tmp_path, obstacle
-):
-    more = {}
-    if callable(obstacle):
-        more["participants"] = [obstacle()]
-    elif obstacle == "judge with replicas":
-        judge = quiesce.Tool(agents.counter, mode="stateless", replicas=2)
-        more["tools"] = {agents.TOOL: agents.counter, "judge": judge}
-    else:
-        more["agent_options"] = {"isolation": "shared"}
-    async with job_in(tmp_path / "run", model, **more) as job:
-        await job.save()
-        async with playing(job, model):
-            folder = crash(tmp_path / "run")
-    (folder / "status.json").unlink(missing_ok=True)
-    await until(lambda: not model.held)
-    model.release()
-    async with job_in(folder, model, **more) as job:
-        assert results(await job.play(1, TASKS)) == RESULTS
-        assert job.costs["turns_redone"] == len(model.repeated) == 8

@@ -25,13 +25,13 @@ WITHOUT = {  # For each removed guard: the number of faults needed, and the resu
     RecoveryGuard.PRESENT_RUN: (1, "L6: training rows of runs (0,), and the ledger has 1"),
     RecoveryGuard.ONE_WRITER: (1, "L6: a sealed capture row is not what the loop received"),
     RecoveryGuard.FORGETTING: (2, "L7: a snapshot has the rollout on two agent servers"),
-    RecoveryGuard.CARRIED_RECOVERS: (2, "L5: a sealed response comes from another history"),
+    RecoveryGuard.LOGGED_RECOVERS: (2, "L5: a sealed response comes from another history"),
 }
 
 
 @pytest.mark.parametrize("guard", RecoveryGuard, ids=lambda guard: guard.name)
 def test_each_guard_is_needed(guard: RecoveryGuard, monkeypatch: pytest.MonkeyPatch) -> None:
-    if guard is RecoveryGuard.CARRIED_RECOVERS:  # The run must first depart from its snapshot.
+    if guard is RecoveryGuard.LOGGED_RECOVERS:  # The run must first depart from its snapshot.
         monkeypatch.setattr("quiesce.fsm.checking.model.recovery.DIVERGENCES", 2)
     faults, problem = WITHOUT[guard]
     assert explore(RecoveryModel(faults, guards=ALL_GUARDS - {guard})).problem.startswith(problem)

@@ -19,10 +19,8 @@ WITHOUT = {  # For each removed guard: the number of faults needed, and the resu
     TailGuard.SUPERSEDED: (1, "F14.2: an older snapshot gets a tail"),
     TailGuard.PUBLISHED_ONLY: (1, GENERATED_AGAIN),
     TailGuard.RECOVERED: (1, "F14.3: a session lags, and its run cannot catch up"),
-    TailGuard.STILL_AHEAD: (2, GENERATED_AGAIN),
     TailGuard.FIRST_SAVE: (1, RUN_REUSED),
     TailGuard.OLD_LOG: (2, GENERATED_AGAIN),
-    TailGuard.LATER_RUN: (2, OTHER_SESSION),
     TailGuard.TAKEOVER: (2, OTHER_SESSION),
     TailGuard.CONFIRM: (2, OTHER_SESSION),
 }

@@ -6,8 +6,8 @@ is nondeterminism: a loop that sends a different request than last time, a tool 
 differently, or a snapshot that cannot be read.
 
 A resource server that is declared lost is modelled as a restarted one, because the rollout finds no
-session either way. Restores are modelled in `rollout.py`, except those of a snapshot with a carried
-part, which are recoveries.
+session either way. Restores are modelled in `rollout.py`, except those from a job's log, which are
+recoveries.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class RecoveryGuard(Enum):
     PRESENT_RUN = "L6: only the ledger's current run is sealed"
     ONE_WRITER = "L6: only the next run repeats a call that a lost policy server may have"
     FORGETTING = "L7: a returning server drops all of its state"
-    CARRIED_RECOVERS = "L17: a rollout with a carried part is restored as a recovered run"
+    LOGGED_RECOVERS = "F14.3: a rollout from the log is restored as a recovered run"
 
 
 ALL_GUARDS = frozenset(RecoveryGuard)
@@ -421,10 +421,10 @@ class RecoveryModel(RowCoverage):
         if world.saves and world.faults and not (world.unreachable or world.declared_lost):
             yield from _saves(world)
         if world.faults and step == self._play:
-            yield from self._carried_restores(world)
+            yield from self._logged_restores(world)
 
-    def _carried_restores(self, world: RecoveryWorld) -> Iterator[Move]:
-        """Yield the restores of a new snapshot that has one part of the previous one (L17)."""
+    def _logged_restores(self, world: RecoveryWorld) -> Iterator[Move]:
+        """Yield the restores from a log in which the journal or the session lags (F14.3)."""
         run = world.run
         if run is None or not run.lineage == world.snapshot.lineage == world.lineage:
             return
@@ -433,7 +433,7 @@ class RecoveryModel(RowCoverage):
             TOOLS: world.snapshot._replace(journal=run.journal),
         }
         number = world.number + 1
-        recovers = RecoveryGuard.CARRIED_RECOVERS in self._guards
+        recovers = RecoveryGuard.LOGGED_RECOVERS in self._guards
         for server, snapshot in snapshots.items():
             restored = RecoveryWorld(
                 self.table.initial,
@@ -450,7 +450,7 @@ class RecoveryModel(RowCoverage):
                 snapshot=snapshot,
                 work=None,
             )
-            yield f"a save carries the part of {server}, and is restored", restored
+            yield f"the job is restored from a log that lags for {server}", restored
 
     # -- RECOVER -------------------------------------------------------------------------------
 

@@ -33,11 +33,9 @@ class TailGuard(Enum):
     PREFIX = "F14.2: a tail ends before its first damaged line"
     SUPERSEDED = "F14.2: a tail is empty if it says that a later snapshot was published"
     PUBLISHED_ONLY = "F14.2: the ledger names no snapshot that may still be aborted"
-    RECOVERED = "F14.3: a rollout that is ahead of its snapshot is restored as a recovered run"
-    STILL_AHEAD = "F14.3: a journal that an earlier restore has chosen is chosen again"
+    RECOVERED = "F14.3: a rollout with a journal is restored as a recovered run"
     FIRST_SAVE = "F14.4: a process publishes a snapshot before it sends a run"
     OLD_LOG = "F14.4: the restored log stays until a snapshot is published"
-    LATER_RUN = "F14.7: the session of a later run outranks one with more calls"
     TAKEOVER = "F14.8: a later run logs a session before it changes it"
     CONFIRM = "L5: the reads of a state that another rebuild has made are compared again"
 
@@ -88,14 +86,11 @@ class TailSnapshot(NamedTuple):
 
     Attributes:
         number: It counts the snapshots of its process from 1.
-        journal: The agent server's part. `session` is the tool's.
         is_live: Whether new lines extend its tail.
         is_damaged: Whether a line after the cut is damaged.
     """
 
     number: int
-    journal: JournalLine | None
-    session: SessionLine
     before: LogLines
     tail: LogLines = NO_LINES
     is_live: bool = True
@@ -217,7 +212,7 @@ class TailModel:
             yield "the snapshot is published", published
         elif not job.unsynced and (world.saves or not job.entry.published):
             before = job.durable._replace(ledger=job.entry)
-            draft = TailSnapshot(job.entry.published + 1, job.journal, job.session, before)
+            draft = TailSnapshot(job.entry.published + 1, before)
             yield "a save makes its cut", world._replace(job=job._replace(draft=draft))
 
     def _trainer(self, world: TailWorld, job: TailProcess) -> Iterator[Move]:
@@ -347,22 +342,12 @@ class TailModel:
         tail = snapshot.tail
         self.outcomes["restored with a tail" if any(tail) else "restored without one"] += 1
         lines = snapshot.before.then(tail)
-        run, expect, result, _ = lines.ledger or LedgerLine()
-        was_chosen = expect == RECOVERY and TailGuard.STILL_AHEAD not in self._off
-        logged = lines.journal if was_chosen else tail.journal
-        saved = snapshot.journal
-        if logged and TailGuard.RECOVERED in self._off:
-            saved = logged
-            expect = CONTINUATION
-        elif logged:
-            expect = RECOVERY
-        elif expect != RECOVERY:
-            expect = CONTINUATION if saved else FRESH
-        by_run = TailGuard.LATER_RUN not in self._off
-        copies = filter(None, (lines.session, snapshot.session))
-        session = max(copies, key=lambda copy: (copy.run * by_run, copy.puzzle is not None))
+        run, _, result, _ = lines.ledger or LedgerLine()
+        expect = FRESH
+        if lines.journal:
+            expect = CONTINUATION if TailGuard.RECOVERED in self._off else RECOVERY
         if may_lose or snapshot.is_damaged:
-            outcomes = (logged or saved or JournalLine(run)).outcomes
+            outcomes = (lines.journal or JournalLine(run)).outcomes
             received = min(world.received, len(outcomes))
             world = world._replace(received=received, sent=run, returned=world.returned and result)
         if TailGuard.OLD_LOG in self._off:
@@ -371,5 +356,6 @@ class TailModel:
         if not world.faults:  # Nothing will read the folder again, so saves make no difference.
             entry = entry._replace(published=1)
             world = world._replace(snapshots=(), saves=0)
-        imported = LogLines(None, logged, lines.session)
-        return world._replace(job=TailProcess(entry, saved, session, imported))
+        imported = lines._replace(ledger=None)
+        session = lines.session or SessionLine()
+        return world._replace(job=TailProcess(entry, lines.journal, session, imported))

@@ -1188,7 +1188,7 @@ class ResourceServerCore(Part[ResourceSession]):
             self._check_not_torn()
             await self._shared_log.write(self._part.shared_boundaries())
         elif self._log is not None:
-            await self._log.sync(exports_all=is_held)
+            await self._log.sync(is_held=is_held)
         return wire.Report("", counts=self._part.forecast_counts())
 
     def _check_not_torn(self) -> None:

@@ -87,10 +87,12 @@ class SessionLog:
         """Return once the log has every session as it is now, or says that it may not."""
         await self._commit_all(())
 
-    async def sync(self, *, exports_all: bool) -> None:
-        """Log what slow codecs have left out, as far as their share of time allows, or all."""
-        if exports_all:
-            await self._part.export_all()
+    async def sync(self, *, is_held: bool) -> None:
+        """Log what has changed without a call, or what a slow codec has not exported yet.
+
+        Unless the server is held, that gets only the exports' share of its time.
+        """
+        await (self._part.export_all() if is_held else self._export_all_if_cheap())
         self.note_change_to_all()
         await self._write_exportable()
 
@@ -128,6 +130,12 @@ class SessionLog:
 
     async def _write_all(self, _: Sequence[None]) -> None:
         changes = self._part.global_changes
+        await self._export_all_if_cheap()
+        self._changed.update(self._sessions.entries)
+        await self._write_exportable()
+        await self._write_doubts(changes)
+
+    async def _export_all_if_cheap(self) -> None:
         began_s = now_s()
         if began_s >= self._next_all_s:
             try:
@@ -135,9 +143,6 @@ class SessionLog:
                     await self._part.export_all()
             except TimeoutError:
                 self._next_all_s = now_s() + (now_s() - began_s) / EXPORT_SHARE
-        self._changed.update(self._sessions.entries)
-        await self._write_exportable()
-        await self._write_doubts(changes)
 
     async def _write_doubts(self, changes: int) -> None:
         """Log which sessions may lack one of the first `changes` calls without a rollout."""
