@@ -38,7 +38,7 @@ class CallProgress:
         spans: The weights version and the length of each run of tokens.
         finish_reason: "" while the generation is unfinished.
         details: As in `TokenChunk`.
-        worked_s: How long the model took for these tokens. Snapshots do not store it.
+        worked_s: How long the model took for these tokens.
         is_regenerated: Whether these tokens replace a sample that was lost.
     """
 
@@ -90,6 +90,11 @@ class RolloutTokens:
 
     def add_turn(self, row: str, turn: PreviousTurn) -> None:
         self.turns = dict([*self.turns.items(), (row, turn)][-MAX_TURNS:])
+
+    def add_missing(self, earlier: RolloutTokens) -> None:
+        """Add the calls and turns that only `earlier` has."""
+        self.progress = earlier.progress | self.progress
+        self.turns = earlier.turns | self.turns
 
     def forget_up_to(self, call: int) -> None:
         """Drop the progress of this call and of earlier ones, which will not be sent again."""

@@ -1,7 +1,8 @@
-"""Writes a rollout's tokens as records of ledger.jsonl, and reads them back.
+"""Writes a rollout's tokens as named records, for ledger.jsonl or a job's log, and reads them back.
 
-Each record has a name under the key `tokens`. The record "index" describes the rollout's arrays.
-The others are blocks of those arrays, so that a save writes only the blocks that have changed.
+The record "index" describes the rollout's arrays. The others are blocks of those arrays, so that a
+save writes only the blocks that have changed. In the log, an array may begin with `kept` items that
+earlier records have.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 import msgspec
 from attrs import frozen
 
-from quiesce.participants.data_plane.tokens import TOKEN_TYPE
+from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, shared_bytes
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.saved.token_progress import CallProgress, PreviousTurn, RolloutTokens
 
@@ -33,6 +34,8 @@ class _SavedProgress:
     finish_reason: str
     details: dict[str, Any]
     is_regenerated: bool = False
+    worked_s: float = 0.0
+    kept: int = 0
 
 
 @frozen
@@ -40,12 +43,27 @@ class _SavedTurn:
     row: str
     memo: str
     length: int
+    base: str = ""  # the row of the turn that has its first `kept` ids
+    kept: int = 0
 
 
 @frozen
 class _TokenIndex:
     progress: list[_SavedProgress]
     turns: list[_SavedTurn]
+
+
+@frozen
+class Recorded:
+    """How much of a rollout's tokens earlier records have."""
+
+    lengths: Mapping[CallProgress, int]
+    turns: Mapping[str, PreviousTurn]
+
+    @classmethod
+    def of(cls, tokens: RolloutTokens) -> Recorded:
+        lengths = {progress: len(progress.ids) for progress in tokens.progress.values()}
+        return cls(lengths, dict(tokens.turns))
 
 
 class TokenRecords:
@@ -64,7 +82,8 @@ class TokenRecords:
 
     def put(self, rollout_id: str, tokens: RolloutTokens | None) -> None:
         """Replace what is saved of a rollout's tokens."""
-        records = {f"{rollout_id}/{name}": data for name, data in _split(tokens)} if tokens else {}
+        named = records_of(tokens) if tokens else ()
+        records = {f"{rollout_id}/{name}": data for name, data in named}
         for key in self._keys.pop(rollout_id, set()) - records.keys():
             self._versions.drop(key)
         for key, data in records.items():
@@ -80,25 +99,45 @@ class TokenRecords:
         return data, msgspec.json.encode(record) + b"\n"
 
 
-def _split(tokens: RolloutTokens) -> Iterator[tuple[str, bytes | _TokenIndex]]:
-    """Yield the name and the data of each record."""
+def records_of(
+    tokens: RolloutTokens, before: Recorded | None = None
+) -> Iterator[tuple[str, bytes | _TokenIndex]]:
+    """Yield the name and the data of each record, without the tokens that `before` has."""
+    before = before or Recorded.of(RolloutTokens())
     index = _TokenIndex([], [])
     for call, progress in tokens.progress.items():
+        kept = before.lengths.get(progress, 0)
         saved = _SavedProgress(
             call, progress.digest, progress.incarnation, progress.min_version, progress.spans,
-            progress.finish_reason, progress.details, progress.is_regenerated,
+            progress.finish_reason, progress.details, progress.is_regenerated, progress.worked_s,
+            kept,
         )  # fmt: skip
         index.progress.append(saved)
-        yield from _blocks(f"ids.{call}", progress.ids)
-        yield from _blocks(f"logprobs.{call}", progress.logprobs)
+        yield from _blocks(f"ids.{call}", progress.ids, kept)
+        yield from _blocks(f"logprobs.{call}", progress.logprobs, kept)
+    known = dict(before.turns)
     for position, (row, turn) in enumerate(tokens.turns.items()):
-        index.turns.append(_SavedTurn(row, turn.memo, len(turn.ids)))
-        yield from _blocks(f"turn.{position}", turn.ids)
+        kept, base = _longest_prefix(row, turn, known)
+        index.turns.append(_SavedTurn(row, turn.memo, len(turn.ids), base, kept))
+        yield from _blocks(f"turn.{position}", turn.ids, kept)
+        known[row] = turn
     yield INDEX, index
 
 
-def _blocks(name: str, values: array[Any]) -> Iterator[tuple[str, bytes]]:
-    for start in range(0, len(values), BLOCK_ITEMS):
+def _longest_prefix(
+    row: str, turn: PreviousTurn, known: Mapping[str, PreviousTurn]
+) -> tuple[int, str]:
+    """Return the most leading ids that a turn shares with a known one, and that one's row."""
+    if known.get(row) is turn:
+        return len(turn.ids), row
+    data = turn.ids.tobytes()
+    sizes = [(shared_bytes(other.ids.tobytes(), data), base) for base, other in known.items()]
+    size, base = max(sizes, default=(0, ""))
+    return size // TOKEN_BYTES, base
+
+
+def _blocks(name: str, values: array[Any], kept: int) -> Iterator[tuple[str, bytes]]:
+    for start in range(kept, len(values), BLOCK_ITEMS):
         yield f"{name}.{start}", _little_endian(values[start : start + BLOCK_ITEMS]).tobytes()
 
 
@@ -109,8 +148,14 @@ def _little_endian(values: array[Any]) -> array[Any]:
     return values
 
 
-def read_tokens(rollout_id: str, records: Mapping[str, Any]) -> RolloutTokens:
-    """Rebuild a rollout's tokens from the data of its records, by name. Raises ValueError."""
+def read_tokens(
+    rollout_id: str, records: Mapping[str, Any], before: RolloutTokens | None = None
+) -> RolloutTokens:
+    """Rebuild a rollout's tokens from the data of its records, by name. Raises ValueError.
+
+    `before` is the result for the records that these continue. Its arrays are extended in place.
+    """
+    before = before or RolloutTokens()
     tokens = RolloutTokens()
     try:
         index = msgspec.convert(records.get(INDEX), _TokenIndex)
@@ -118,25 +163,33 @@ def read_tokens(rollout_id: str, records: Mapping[str, Any]) -> RolloutTokens:
             if any(count < 0 for _, count in saved.spans):
                 raise ValueError("a span has a negative length")
             length = sum(count for _, count in saved.spans)
-            tokens.progress[saved.call] = CallProgress(
+            progress = CallProgress(
                 saved.digest, saved.incarnation, saved.min_version, saved.spans,
-                saved.finish_reason, saved.details, is_regenerated=saved.is_regenerated,
-                ids=_joined(records, f"ids.{saved.call}", TOKEN_TYPE, length),
-                logprobs=_joined(records, f"logprobs.{saved.call}", "d", length),
+                saved.finish_reason, saved.details, worked_s=saved.worked_s,
+                is_regenerated=saved.is_regenerated,
             )  # fmt: skip
+            if saved.kept:
+                progress.ids = before.progress[saved.call].ids
+                progress.logprobs = before.progress[saved.call].logprobs
+            _extend(progress.ids, records, f"ids.{saved.call}", length)
+            _extend(progress.logprobs, records, f"logprobs.{saved.call}", length)
+            tokens.progress[saved.call] = progress
         for position, turn in enumerate(index.turns):
-            ids = _joined(records, f"turn.{position}", TOKEN_TYPE, turn.length)
+            ids = array(TOKEN_TYPE)
+            if turn.kept:
+                ids = (before.turns | tokens.turns)[turn.base].ids
+                if not len(ids) == turn.kept == turn.length:  # Most lines change no turn.
+                    ids = ids[: turn.kept]
+            _extend(ids, records, f"turn.{position}", turn.length)
             tokens.turns[turn.row] = PreviousTurn(ids, turn.memo)
-    except (ValueError, TypeError) as error:
-        raise ValueError(f"ledger.jsonl has invalid tokens for {rollout_id}: {error}") from None
+    except (ValueError, TypeError, KeyError) as error:
+        raise ValueError(f"the stored tokens of {rollout_id} are invalid: {error}") from None
     return tokens
 
 
-def _joined(records: Mapping[str, Any], name: str, typecode: str, length: int) -> array[Any]:
-    """Join the blocks of an array. Raises ValueError unless it has `length` items."""
-    values = array(typecode)
+def _extend(values: array[Any], records: Mapping[str, Any], name: str, length: int) -> None:
+    """Append the blocks that follow `values`. Raises ValueError unless that gives `length`."""
     while block := base64.b64decode(records.get(f"{name}.{len(values)}", ""), validate=True):
-        values.frombytes(block)
+        values.extend(_little_endian(array(values.typecode, block)))
     if len(values) != length:
         raise ValueError(f"{name} has {len(values)} items instead of {length}")
-    return _little_endian(values)

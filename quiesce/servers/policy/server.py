@@ -34,6 +34,7 @@ from quiesce.models.trained_models import (
     ModelNames,
     TrainedModels,
 )
+from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.protocol import recovery, weights, wire
 from quiesce.participants.gym.protocol import work as work_reports
@@ -62,7 +63,7 @@ from quiesce.servers.http.asgi import (
 )
 from quiesce.servers.http.reply_cache import ReplyCache
 from quiesce.servers.policy import ledger as ledgers
-from quiesce.servers.policy.capture import CallVersions, Capture
+from quiesce.servers.policy.capture import CallVersions, Capture, StoreRow
 from quiesce.servers.policy.hidden_aborts import is_hidden_abort
 from quiesce.servers.policy.ledger import CallLedger, LedgerCall
 from quiesce.servers.policy.loop_request import LoopRequest, read_request
@@ -80,6 +81,7 @@ from quiesce.servers.policy.replicas import ModelReplicas
 from quiesce.servers.policy.reply_stream import ReplyStream
 from quiesce.servers.policy.response_parser import ModelReply
 from quiesce.servers.policy.sampler import Sampler
+from quiesce.servers.policy.token_log import TokenLog
 from quiesce.servers.policy.tokens.generation import (
     NOT_SERVED,
     CallAttempt,
@@ -105,6 +107,7 @@ class PolicySettings(ServerSettings):
     """The arguments of `PolicyServer`, and the settings that only a job chooses.
 
     Attributes:
+        log: The job's row log, for the tokens that calls need in order to continue (F14.12).
         refuses_turns: Whether to generate no turns, because rollouts are only scored again.
     """
 
@@ -124,6 +127,7 @@ class PolicySettings(ServerSettings):
     check_logprobs: bool = False
     inner: httpx.AsyncBaseTransport | None = None
 
+    log: LogSink | None = None
     refuses_turns: bool = field(default=False, alias="_refuses_turns")
 
 
@@ -173,6 +177,7 @@ class PolicyServerCore(Part[CallLedger]):
             self._ledgers, self._received.lists["continuations"], self._capture.counts
         )
         self.gate = ServerGate(self, settings)
+        self._token_log = TokenLog(settings.log, self._ledgers, self.gate) if settings.log else None
         self._reply_cache = ReplyCache()
         routes = routes_of(settings.pause_routes)
         servers = model_servers_at(settings.model_servers, self._upstream.client, routes)
@@ -210,7 +215,7 @@ class PolicyServerCore(Part[CallLedger]):
 
     def _routes(self) -> dict[str, Route]:
         """Return the control routes that a policy server adds or replaces."""
-        return {
+        routes = {
             recovery.RECALL: self._recovery_cache.route,
             recovery.LINKS: Route(
                 recovery.CheckLinks, self._check_links, response_type=recovery.Links
@@ -225,6 +230,10 @@ class PolicyServerCore(Part[CallLedger]):
             f"{wire.CHECKPOINT}/status": Route(wire.Control, self._status),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
         }
+        if self._token_log is not None:
+            receive = self._token_log.receive
+            routes[recovery.LOGGED] = Route(recovery.Logged, receive, limits.STATE_BYTES)
+        return routes
 
     @property
     def policy_version(self) -> int:
@@ -239,8 +248,15 @@ class PolicyServerCore(Part[CallLedger]):
         """Describe this server to the trainer: its kind, name and how it is saved."""
         return self.gate.capabilities("export", "per_session")
 
+    async def sync_log(self) -> None:
+        """Return once the job's log has all tokens that this server has received so far."""
+        if self._token_log is not None:
+            await self._token_log.write_all()
+
     async def aclose(self) -> None:
         """Close the connections to the upstream."""
+        if self._token_log is not None:
+            self._token_log.close()
         self._freezer.close()
         for upstream in self._replicas.upstreams:
             await upstream.client.aclose()
@@ -440,6 +456,8 @@ class PolicyServerCore(Part[CallLedger]):
         recalled = self._recovery_cache.by_rollout.pop(caller.rollout_id, None)
         if recalled is not None and older is None and recalled.lineage == caller.lineage:
             ledger.tokens = recalled.tokens  # They were saved by a policy server that is lost.
+        if self._token_log is not None:
+            self._token_log.adopt(caller.rollout_id, ledger)
         if after is not None:
             if after not in ledger.calls:
                 detail = (
@@ -593,7 +611,9 @@ class PolicyServerCore(Part[CallLedger]):
         row = {"incarnation": caller.run.incarnation, **row, **columns}
         if self._renaming:
             row[SENT_MODEL] = self._renaming["model"]
-        store = partial(ledger.prompts.store, previous=after_row)
+        store: StoreRow = partial(ledger.prompts.store, previous=after_row)
+        if self._token_log is not None and isinstance(model_reply, TokenReply):
+            store = self._token_log.writing_before(store, caller.rollout_id)
         await self._capture.put(call.row, row, store)
         ledger.omitted_images |= loop_request.omitted_images
         call.image_ids = frozenset(row["image_ids"].split())
@@ -676,6 +696,15 @@ class PolicyServerCore(Part[CallLedger]):
                 with uncharged():
                     await gate.until(is_unfrozen)
 
+        async def until_tokens_known() -> None:
+            if self._token_log is not None:
+                await self._token_log.until_received()
+
+        def on_change() -> None:
+            self._ledgers.mark_dirty(caller.rollout_id)
+            if self._token_log is not None:
+                self._token_log.note_change(caller.rollout_id)
+
         def on_report(reported: int) -> None:
             if (current := self._updates.current()) != weights.UNKNOWN_VERSION:
                 self._replicas.record_report(replica, agrees=reported == current)
@@ -686,7 +715,7 @@ class PolicyServerCore(Part[CallLedger]):
             incarnation=caller.run.incarnation, row=call.row, before_send=before_send,
             version=lambda: self._label(loop_request, replica, self._updates.current()),
             on_report=on_report, until_unfrozen=until_unfrozen, timer=timer,
-            on_change=partial(self._ledgers.mark_dirty, caller.rollout_id),
+            until_tokens_known=until_tokens_known, on_change=on_change,
         )  # fmt: skip
         try:
             async with contextlib.AsyncExitStack() as stack:
@@ -802,8 +831,7 @@ class PolicyServerCore(Part[CallLedger]):
     async def _status(self, message: wire.Control) -> wire.Report:
         """Report the pause state, with the counts of token rows and failed generations."""
         report = await self.gate.compare(message)
-        mode = {wire.WITHOUT_TOKEN_MODE: 1} if self._generator.is_off else {}
-        return evolve(report, counts=report.counts | dict(self._capture.counts) | mode)
+        return evolve(report, counts=report.counts | dict(self._capture.counts))
 
     async def _new_weights(self, message: weights.NewWeights) -> wire.Report:
         """Adopt the weight version that the trainer reports after an update (U8).
@@ -825,6 +853,8 @@ class PolicyServerCore(Part[CallLedger]):
         """Drop the recorded calls of the message's rollouts, once no pause is in force."""
         await self.gate.until_open()
         for rollout_id in message.rollouts:
+            if self._token_log is not None:
+                self._token_log.forget(rollout_id)
             ledger = self._ledgers.entries.get(rollout_id)
             if ledger is not None and ledger.run.incarnation <= message.incarnation:
                 self._forget(rollout_id)
@@ -847,6 +877,8 @@ class PolicyServerCore(Part[CallLedger]):
         """Drop all recorded calls if the trainer says that this server was declared lost (L7)."""
         for rollout_id in list(self._ledgers.entries) if message.forget else ():
             self._forget(rollout_id)
+        if message.forget and self._token_log is not None:
+            self._token_log.clear(expects_lines=True)
 
     def _forget(self, rollout_id: str) -> None:
         """Cancel the rollout's model calls, and drop their records and cached replies."""
@@ -922,6 +954,8 @@ class PolicyServerCore(Part[CallLedger]):
         for ledger in self._ledgers.entries.values():
             ledger.close()
         self._recovery_cache.clear()
+        if self._token_log is not None:
+            self._token_log.clear(expects_lines=False)
         self._oldest_incarnation, self._reply_cache = incarnation, ReplyCache()
         for ledger in self._staged.values():
             ledger.run = wire.RunId(incarnation, ledger.run.attempt_index + 1)

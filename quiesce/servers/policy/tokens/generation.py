@@ -83,6 +83,7 @@ class CallAttempt:
         on_report: Called with the version number that the model server reports for its last token.
         before_send: Raises Refused if a generation may no longer begin.
         until_unfrozen: Waits out a pause that has frozen this call, and may change the weights.
+        until_tokens_known: Waits for the tokens that an earlier process has logged.
         on_change: Called when `tokens` has changed.
         faults: The routes that have answered with an error that may be transient.
     """
@@ -100,6 +101,7 @@ class CallAttempt:
     on_report: Callable[[int], None]
     before_send: Callable[[], None]
     until_unfrozen: Callable[[], Awaitable[None]]
+    until_tokens_known: Callable[[], Awaitable[None]]
     on_change: Callable[[], None]
     faults: list[str] = field(factory=list)
 
@@ -171,11 +173,6 @@ class TokenGenerator:
         """Whether the model server has been found to support token mode."""
         return self._api is not None
 
-    @property
-    def is_off(self) -> bool:
-        """Whether token mode is turned off, or the last check of the model server has failed."""
-        return self._mode == "off" or (self._has_verdict and not self.is_on)
-
     async def generate(self, call: CallAttempt) -> TokenReply | None:
         """Generate what the call still lacks, or return None if it has to be forwarded.
 
@@ -185,6 +182,8 @@ class TokenGenerator:
         try:
             with uncharged():
                 api = await self._detected(call) if generates(call.request.scope) else None
+                if api is not None:
+                    await call.until_tokens_known()
             if api is not None:
                 return await self._generate_if_served(api, call)
         except Unsupported as reason:

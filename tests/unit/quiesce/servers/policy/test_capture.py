@@ -247,7 +247,7 @@ def test_status_and_commit_count_rows(tmp_path):
     commit = wire.Precopy(fence=fence(1), **TIMED)
     assert policy.server.export(commit).report.counts["rows_without_tokens"] == 1
     report = asyncio.run(policy.server._status(commit))
-    assert report.counts == {"rows": 1, "rows_without_tokens": 1, "without_token_mode": 1}
+    assert report.counts == {"rows": 1, "rows_without_tokens": 1}
 
 
 # -- rows -------------------------------------------------------------------------------------
