@@ -69,8 +69,9 @@ class LoggingPolicy(PolicyHarness):
         self.server = PolicyServerCore(settings)
         self.http = control(self.server)
 
-    async def send_lines(self, lines):
-        return await self.http.post(recovery.LOGGED, json={"lines": lines, "ends_restore": False})
+    async def send_lines(self, lines, *, ends_restore=False):
+        message = {"lines": lines, "ends_restore": ends_restore}
+        return await self.http.post(recovery.LOGGED, json=message)
 
     async def recall(self):
         for lines in self.log.text(), "":
@@ -189,6 +190,22 @@ async def test_nothing_is_logged_while_a_restore_may_discard_it(policy):
     await send(policy.http, "rollback", wire.Release(fence=fence(1), label="restore", timeout_s=60))
     await calling
     assert list(policy.log.tokens().progress[1].ids) == list(range(LENGTH))
+
+
+@pytest.mark.parametrize("is_activated", [True, False])
+async def test_the_lines_of_a_restore_count_only_if_it_succeeds(policy, tmp_path, is_activated):
+    await policy.interrupt()
+    later, began_s = LoggingPolicy(tmp_path, policy), now_s()
+    message = wire.FenceOff(fence=fence(1), label="restore", timeout_s=60, lease_s=60)
+    await send(later.http, "fence", message)
+    await later.send_lines(policy.log.text(), ends_restore=True)
+    if not is_activated:
+        later.server.drop()
+    later.server.activate(2)
+    await send(later.http, "rollback", wire.Release(fence=fence(1), label="restore", timeout_s=60))
+    await later.turn(1, RECOVERED)
+    assert later.row["token_ids"][0] == (0 if is_activated else 10)
+    assert now_s() - began_s < RECEIVE_TIMEOUT_S
 
 
 async def test_all_rollouts_share_a_write_that_is_at_most_a_second_behind(policy):

@@ -878,7 +878,7 @@ class PolicyServerCore(Part[CallLedger]):
         for rollout_id in list(self._ledgers.entries) if message.forget else ():
             self._forget(rollout_id)
         if message.forget and self._token_log is not None:
-            self._token_log.clear(expects_lines=True)
+            self._token_log.reset()
 
     def _forget(self, rollout_id: str) -> None:
         """Cancel the rollout's model calls, and drop their records and cached replies."""
@@ -955,12 +955,18 @@ class PolicyServerCore(Part[CallLedger]):
             ledger.close()
         self._recovery_cache.clear()
         if self._token_log is not None:
-            self._token_log.clear(expects_lines=False)
+            self._token_log.activate()
         self._oldest_incarnation, self._reply_cache = incarnation, ReplyCache()
         for ledger in self._staged.values():
             ledger.run = wire.RunId(incarnation, ledger.run.attempt_index + 1)
         self._ledgers.replace_all(self._staged)
         self._staged = {}
+
+    def drop(self) -> None:
+        """Discard the calls and tokens of a restore that is not activated."""
+        super().drop()
+        if self._token_log is not None:
+            self._token_log.drop_staged()
 
     def share(self, file: str, restored: Mapping[str, CallLedger]) -> Mapping[str, Any]:
         """Let the next snapshot reuse a restored file's lines, and return their versions."""

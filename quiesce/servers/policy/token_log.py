@@ -41,6 +41,7 @@ class TokenLog:
         self._commit = GroupCommit(self._write)
         self._writing: asyncio.Task[None] | None = None
         self._received: dict[str, LoggedTokens] = {}  # by rollout, until its next call
+        self._staged: dict[str, LoggedTokens] = {}  # the same, for the restore in progress
         self._has_received_all = asyncio.Event()
 
     def close(self) -> None:
@@ -103,7 +104,9 @@ class TokenLog:
             raise Refused(wire.BAD_REQUEST, f"lines: {problem}") from None
         for name, logged in found.items():
             ledger = self._ledgers.entries.get(name)
-            if message.ends_restore or ledger is None or ledger.lineage != logged.lineage:
+            if message.ends_restore and self._gate.phase in hold.RESTORING:
+                self._staged[name] = logged
+            elif message.ends_restore or ledger is None or ledger.lineage != logged.lineage:
                 self._received[name] = logged
             elif not self._has_received_all.is_set():  # Its calls have come before these lines.
                 ledger.tokens.add_missing(logged.tokens)
@@ -127,8 +130,16 @@ class TokenLog:
     def forget(self, rollout_id: str) -> None:
         self._received.pop(rollout_id, None)
 
-    def clear(self, *, expects_lines: bool) -> None:
-        """Forget what was received. With `expects_lines`, calls wait for the trainer again."""
+    def reset(self) -> None:
+        """Forget what was received, and let calls wait until the trainer has sent it again."""
         self._received = {}
-        if expects_lines:
-            self._has_received_all.clear()
+        self._has_received_all.clear()
+
+    def activate(self) -> None:
+        """End a restore, whose lines replace all that were received before it."""
+        self._received = self._staged
+        self._staged = {}
+        self._has_received_all.set()
+
+    def drop_staged(self) -> None:
+        self._staged = {}
