@@ -132,7 +132,16 @@ def _packs(
 
 
 def _of_policy(read: _Read, service: str) -> Iterator[LogRecord]:
-    return iter(())
+    tokens = defaultdict[str, dict[str, Any]](dict)
+    runs = {}
+    for record in read("ledger"):
+        if "tokens" in record:
+            tokens[record["rollout_id"]][record["tokens"]] = record["data"]
+        else:
+            runs[record["rollout_id"]] = record["lineage"]
+    for name, records in tokens.items():
+        data = {"rollout_id": name, "lineage": runs[name], "number": 0, "records": records}
+        yield LogRecord(name, service, runs[name], data)
 
 
 _CONVERTERS = {"agent": _of_agent, "resource": _of_resource, "policy": _of_policy}

@@ -1,4 +1,4 @@
-"""A job in token mode gets SIGKILL, and no snapshot has any of its tokens (F14.12)."""
+"""A job in token mode gets SIGKILL, and no snapshot has any of its tokens (F14.14)."""
 
 import asyncio
 import contextlib

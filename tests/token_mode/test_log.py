@@ -10,9 +10,11 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.participants.data_plane.log_lines import JOURNAL, head_of, parse_line
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import recovery, wire, work
-from quiesce.participants.gym.saved.token_lines import first_line, read_lines
+from quiesce.participants.gym.protocol.log_keys import session_key
+from quiesce.participants.gym.saved.token_lines import read_lines
 from quiesce.servers.policy.server import PolicyServerCore, PolicySettings
 from quiesce.servers.policy.token_log import RECEIVE_TIMEOUT_S
+from quiesce.storage.upgrade.server_parts import _of_policy
 from tests.gym_world import TOKEN, Rows, code, commit, control, fence, send
 from tests.harness.policy import PolicyHarness
 from tests.token_mode.model import LENGTH, Models
@@ -23,6 +25,9 @@ RECOVERED = {wire.RUN: "2.1", recovery.RECOVERING: "yes"}
 @pytest.fixture
 def anyio_backend():
     return "asyncio", {"loop_factory": VirtualTimeLoop}
+
+
+SYNC = recovery.SyncLog(fence=fence(1), label="save", timeout_s=60.0)
 
 
 class Log:
@@ -82,7 +87,7 @@ class LoggingPolicy(PolicyHarness):
         """Make a call that is aborted after ten tokens, and log them."""
         self.models.faults = {len(self.models.sampled) + 9: "abort"}
         assert code(await self.call()) == (503, wire.GENERATION_ABORTED)
-        await self.server.sync_log()
+        await self.server.sync_log(SYNC)
 
     async def turn(self, number, headers=()):
         after = {wire.AFTER: f"call-{number - 1}", wire.ROW: f"p1_g0/call-{number - 1}"}
@@ -137,7 +142,7 @@ async def test_a_call_without_token_mode_neither_waits_nor_logs(tmp_path):
     policy.models.has_token_routes = False
     await policy.turn(1)
     assert now_s() - began_s == pytest.approx(LENGTH)
-    await policy.server.sync_log()
+    await policy.server.sync_log(SYNC)
     assert policy.log.batches == []
 
 
@@ -236,11 +241,10 @@ async def test_the_records_of_a_snapshot_are_a_first_line(policy):
     await policy.interrupt()
     saved = wire.Continuation(wire.SCHEMA_VERSION, "p1_g0", 0, "p1_g0", None, {})
     records = policy.server.export(commit(fence(1), (saved,))).records["ledger"].read()
-    by_name = {record["tokens"]: record["data"] for record in records if "tokens" in record}
-    log = Log()
-    await log.write([first_line("p1_g0", 0, by_name)])
-    assert log.chains.keys() == policy.log.chains.keys()
-    assert list(log.tokens().progress[1].ids) == list(range(10))
+    (converted,) = _of_policy(lambda _: iter(records), "policy")
+    assert {session_key("p1_g0", converted.run, converted.service)} == policy.log.chains.keys()
+    logged = read_lines(json.dumps(converted.data))["p1_g0"]
+    assert list(logged.tokens.progress[1].ids) == list(range(10))
 
 
 @pytest.mark.parametrize("damage", ["missing line", "no index", "not JSON"])

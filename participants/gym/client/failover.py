@@ -187,7 +187,8 @@ class Failover:
                 callers = [name for name in liveness.instances if not liveness.is_silent(name)]
                 checking = self._health.check_links(callers, self._health.timeout_s)
                 self._checking_links = asyncio.create_task(checking)
-            if liveness.replicas:  # Only a replica can be declared lost.
+            # Only a replica can be declared lost, but any policy server may need its logged tokens.
+            if liveness.replicas or self.logged_sessions is not None:
                 await self._check_servers(wanted=False)
 
     async def _send_recalls(self, *, wanted: bool = False) -> None:
@@ -301,14 +302,17 @@ class Failover:
         files = self._parts(server, [*lost, *own]) if reads else ()
         if sent is not None and sent.lost == lost and files in ((), sent.files):
             return
-        if server.kind == "policy" and not files:  # It needs only the tokens in flight.
-            return
-        among = {*liveness.services[placement.service_of(name)]} - liveness.lost
+        service = placement.service_of(name)
+        among = {*liveness.services[service]} - liveness.lost
         message = evolve(self._newest, files=files, lost=lost, among=tuple(sorted(among)))
+        # A policy server needs only the tokens that it or one of its replicas has lost.
+        is_policy = server.kind == "policy"
         try:
-            async for lines in self._logged_for(server):
-                await self.send_logged(server, recovery.Logged(lines))
-            await self._client.post_for_report(server, recovery.RECALL, message, READ_TIMEOUT_S)
+            if not is_policy or name in liveness.restarted or service in liveness.ever_lost:
+                async for lines in self._logged_for(server):
+                    await self.send_logged(server, recovery.Logged(lines))
+            if not is_policy or files:
+                await self._client.post_for_report(server, recovery.RECALL, message, READ_TIMEOUT_S)
         except Unavailable:
             return  # the next health check finds out why
         except Refused as refusal:
@@ -333,7 +337,7 @@ class Failover:
         """Yield batches of the sessions in a job's log whose home this server is (F14)."""
         service = placement.service_of(server.name)
         among = {*self._liveness.services[service]} - self._liveness.lost
-        if server.kind != "resource" or self.logged_sessions is None or server.name not in among:
+        if server.kind == "agent" or self.logged_sessions is None or server.name not in among:
             return
 
         def is_home(name: str) -> bool:
@@ -341,6 +345,8 @@ class Failover:
 
         async for lines in self.logged_sessions(service, is_home):
             yield lines
+        if server.kind == "policy":  # Its calls wait until it knows that it has all (F14.14).
+            yield ""
 
     async def send_logged(self, server: GymServer, message: recovery.Logged) -> None:
         """Send a server lines of the job's log. Raises Unavailable."""

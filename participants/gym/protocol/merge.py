@@ -6,7 +6,7 @@ Throughout, `out` maps each rollout that is left out, and so starts over, to the
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, compress
 from operator import attrgetter, ne
 from typing import Any, cast
@@ -231,12 +231,8 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     for name in recover:
         del out[name]
     displaced = sorted(set[str]().union(*(outlook.displaced for outlook in outlooks)))
-    token_counts = {
-        name: sum(report.counts.get(name, 0) for report in reports.values())
-        for name in wire.TOKEN_COUNTS
-    }
     return {
-        **({"token_mode": token_counts} if any(token_counts.values()) else {}),
+        **token_facts(reports.values()),
         **({"recover": recover} if recover else {}),
         **({"displaced": displaced} if displaced else {}),
         "_losses": any(outlook.losses for outlook in outlooks),
@@ -439,3 +435,11 @@ def hold_problems(reports: Reports, fence: Fence, phases: frozenset[str]) -> lis
         elif report.moved:
             problems.append(f"the state of {name} has changed since it was saved")
     return problems
+
+
+def token_facts(reports: Collection[wire.Report]) -> dict[str, Any]:
+    """Return the manifest's counts of token mode, if it has served any call."""
+    counts = {
+        name: sum(report.counts.get(name, 0) for report in reports) for name in wire.TOKEN_COUNTS
+    }
+    return {"token_mode": counts} if any(counts.values()) else {}

@@ -74,8 +74,6 @@ TOKEN_COUNTS = (
 # In an agent server's response to status: how many calls wait to be sent again, and why.
 RATE_LIMITED_CALLS = "rate_limited_calls"
 RETRIED_CALLS = "retried_calls"
-# In a policy server's response to status: 1 once it has found that it does not use token mode.
-WITHOUT_TOKEN_MODE = "without_token_mode"
 
 # Counts in the response to a release (H22).
 WAITED_US = "waited_us"  # the total waiting time of all calls that the hold has stopped

@@ -1,4 +1,4 @@
-"""The lines in which a job's row log has a rollout's tokens, as a session of the policy (F14.12).
+"""The lines in which a job's row log has a rollout's tokens, as a session of the policy (F14.14).
 
 A line has the records of `token_records`, without the tokens that the lines before it have.
 """
@@ -40,11 +40,6 @@ class LoggedTokens:
     tokens: RolloutTokens
 
 
-def first_line(rollout_id: str, lineage: int, records: Mapping[str, Any]) -> bytes:
-    """Return a line that replaces a history's tokens with these records' data, given by name."""
-    return _encode(_Line(rollout_id, lineage, 0, records), [])
-
-
 def _encode(line: _Line, bases: list[str]) -> bytes:
     key = session_key(line.rollout_id, line.lineage, SERVICE)
     return json_line(JOURNAL, key, msgspec.json.encode(line), bases)
@@ -68,7 +63,7 @@ class TokenChain:
             content = _Line(self._rollout_id, self._lineage, self._line_count, records)
             line = _encode(content, [self._last_id])
         else:
-            line = first_line(self._rollout_id, self._lineage, dict(records_of(tokens)))
+            line = _encode(_Line(self._rollout_id, self._lineage, 0, dict(records_of(tokens))), [])
             self._line_count = 0
             self._size_bytes = 0
         self._recorded = Recorded.of(tokens)

@@ -435,6 +435,8 @@ class _Policy:
             name=name,
             upstream=self.upstream,
             sink=sink,
+            # A relay serves only the newest connection of a server, so both share one.
+            log=sink if isinstance(sink, LogSink) else None,
             inner=inner,
             **context.common_settings(),
             **self.options,

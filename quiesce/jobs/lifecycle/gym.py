@@ -101,7 +101,8 @@ class JobGym(Gym):
         message = self._sync_message(control_fields(attempt))
         needs_all = self._hold is Hold.ALL
         reports = await self._coordinator.sync_log(message, is_save=True, needs_all=needs_all)
-        return {LOGGED_FACT: True, **_forecast_facts(reports), **self._versions.facts()}
+        facts = _forecast_facts(reports) | merge.token_facts(reports)
+        return {LOGGED_FACT: True, **facts, **self._versions.facts()}
 
     async def resume(self, attempt: Attempt | Restore) -> None:
         if self._holds(attempt):

@@ -299,7 +299,7 @@ class ServerGate:
         self._expire_if_due()
         return self._report(blockers=self.part.blockers() if self.closed else ())
 
-    async def compare(self, _: wire.Control) -> wire.Report:
+    async def report_status(self, _: wire.Control) -> wire.Report:
         return self.status()
 
     async def sync_log(self, message: SyncLog) -> wire.Report:

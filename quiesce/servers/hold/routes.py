@@ -153,7 +153,7 @@ def _is_control(path: str) -> bool:
 def _checkpoint_routes(gate: ServerGate) -> dict[str, Route]:
     """Return the routes of the save and restore operations, by path."""
     works: dict[str, Callable[[Any], Awaitable[wire.Report]]] = {
-        "status": gate.compare,
+        "status": gate.report_status,
         "precopy": gate.precopy,
         "prepare": gate.prepare,
         "drain": gate.drain,

@@ -229,10 +229,6 @@ class Capture:
             self._next_put_ends.set()
         self._next_put_ends = asyncio.Event()
 
-    @property
-    def is_storing(self) -> bool:
-        return bool(self._puts_in_flight)
-
     async def is_stuck(self, timeout_s: float) -> bool:
         """Return whether rows are waiting, and a sink that once worked accepts none in time."""
         if self._puts_in_flight and self._next_put_ends is not None:

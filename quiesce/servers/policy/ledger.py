@@ -58,7 +58,9 @@ class _PromptCache:
         """Give a call's row to the sink. `previous` is the key of the call before it."""
         if isinstance(sink, LogSink):
             await sink.put_turn(key, row, self._encoder)
-            return
+            if sink.queue is None:
+                return
+            sink = sink.queue
         await put_capture(sink, key, row, self.shared_with(previous, row))
         self._key = key
         self._prompt = row[PROMPT]

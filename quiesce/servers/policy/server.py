@@ -107,7 +107,7 @@ class PolicySettings(ServerSettings):
     """The arguments of `PolicyServer`, and the settings that only a job chooses.
 
     Attributes:
-        log: The job's row log, for the tokens that calls need in order to continue (F14.12).
+        log: The job's row log, for the tokens that calls need in order to continue (F14.14).
         refuses_turns: Whether to generate no turns, because rollouts are only scored again.
     """
 
@@ -248,10 +248,11 @@ class PolicyServerCore(Part[CallLedger]):
         """Describe this server to the trainer: its kind, name and how it is saved."""
         return self.gate.capabilities("export", "per_session")
 
-    async def sync_log(self) -> None:
-        """Return once the job's log has all tokens that this server has received so far."""
+    async def sync_log(self, _: recovery.SyncLog) -> wire.Report:
+        """Log all tokens that this server has received so far, and report their counts."""
         if self._token_log is not None:
             await self._token_log.write_all()
+        return wire.Report("", counts=dict(self._capture.counts))
 
     async def aclose(self) -> None:
         """Close the connections to the upstream."""
@@ -830,7 +831,7 @@ class PolicyServerCore(Part[CallLedger]):
 
     async def _status(self, message: wire.Control) -> wire.Report:
         """Report the pause state, with the counts of token rows and failed generations."""
-        report = await self.gate.compare(message)
+        report = await self.gate.report_status(message)
         return evolve(report, counts=report.counts | dict(self._capture.counts))
 
     async def _new_weights(self, message: weights.NewWeights) -> wire.Report:
@@ -930,10 +931,6 @@ class PolicyServerCore(Part[CallLedger]):
         """Return the recorded calls to save, with the capture counters in the report."""
         self._part.refresh_changed()
         return self._part.export()
-
-    def tracks_all_changes(self) -> bool:
-        """Return False while a row is being stored, so that saves notice a sink that is stuck."""
-        return not self._capture.is_storing
 
     def before_ahead(self, message: wire.Control) -> Iterator[None]:
         """Refresh what is saved of each rollout before a pause, yielding after each one."""

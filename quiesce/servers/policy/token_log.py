@@ -1,4 +1,4 @@
-"""Keeps token mode's state in a job's row log, so that a reply continues after a crash (F14.12)."""
+"""Keeps token mode's state in a job's row log, so that a reply continues after a crash (F14.14)."""
 
 from __future__ import annotations
 
