@@ -414,16 +414,6 @@ def remove_below(root: Path, parts: tuple[str, ...]) -> None:
         os.unlink(parts[-1], dir_fd=fd)
 
 
-def remove_empty_below(root: Path, parts: tuple[str, ...]) -> None:
-    """Delete the directory `root/parts...` if it is empty, without following a link."""
-    with (
-        closing(open_below(root, parts[:-1])) as fd,
-        error_context("delete", root.joinpath(*parts)),
-        _ignoring((errno.ENOTEMPTY, errno.EEXIST)),
-    ):
-        os.rmdir(parts[-1], dir_fd=fd)
-
-
 def stat_path(path: Path) -> os.stat_result:
     """Stat a root or a file in it. This follows symlinks, because a root may be one."""
     with error_context("look at", path):

@@ -9,7 +9,7 @@ import shutil
 import stat
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import wait
 from functools import partial
 from pathlib import Path
@@ -89,32 +89,13 @@ def directory_fsyncs(path: Path) -> list[Callable[[], None]]:
     return [partial(durable.fsync_directory, directory) for _, directory, _ in _walk(path)]
 
 
-def subfolders(path: Path, skip: Collection[str] = ()) -> dict[str, set[str]]:
-    """Return the names of each directory's subdirectories, by relative path, deepest first.
-
-    The key of `path` itself is "". Its children that are named in `skip` are left out.
-    """
-    found: dict[str, set[str]] = {
-        "/".join(directory.parts[len(path.parts) :]): set()
-        for _, directory, _ in _walk(path, skip=skip)
-    }
-    for folder in filter(None, found):
-        parent, _, name = folder.rpartition("/")
-        found[parent].add(name)
-    return found
-
-
-def files_below(
-    path: Path, opened_fd: int | None = None, *, strict: bool = True, skip: Collection[str] = ()
-) -> dict[str, int]:
+def files_below(path: Path, opened_fd: int | None = None, *, strict: bool = True) -> dict[str, int]:
     """Return the size in bytes of every file below `path`, by relative path.
 
     A symlink, FIFO or other special file raises OSError if `strict`, and is otherwise listed as
-    `NOT_A_FILE`. `opened_fd` is as for `set_modes`, and `skip` as for `subfolders`.
+    `NOT_A_FILE`. `opened_fd` is as for `set_modes`.
     """
-    found = (
-        file for files, _, _ in _walk(path, opened_fd, strict=strict, skip=skip) for file in files
-    )
+    found = (file for files, _, _ in _walk(path, opened_fd, strict=strict) for file in files)
     return {file.relative_to(path).as_posix(): size_bytes for file, size_bytes in found}
 
 
@@ -153,7 +134,7 @@ def replace_file(folder: Path, name: str, data: bytes) -> None:
 
 
 def _walk(
-    path: Path, opened_fd: int | None = None, *, strict: bool = True, skip: Collection[str] = ()
+    path: Path, opened_fd: int | None = None, *, strict: bool = True
 ) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
     """Yield (files with sizes, path, descriptor) for each directory, deepest first.
 
@@ -164,11 +145,11 @@ def _walk(
     with durable.error_context("list directory", path):
         fd = os.open(path if opened_fd is None else ".", durable.DIRECTORY, dir_fd=opened_fd)
     with durable.closing(fd):
-        yield from _walk_below(path, fd, MAX_LEVELS, strict=strict, skip=skip)
+        yield from _walk_below(path, fd, MAX_LEVELS, strict=strict)
 
 
 def _walk_below(
-    path: Path, fd: int, levels: int, *, strict: bool, skip: Collection[str] = ()
+    path: Path, fd: int, levels: int, *, strict: bool
 ) -> Iterator[tuple[list[tuple[Path, int]], Path, int]]:
     """Yield (files with sizes, path, descriptor) for the open directory `fd` and those below.
 
@@ -181,7 +162,7 @@ def _walk_below(
         )
     files: list[tuple[Path, int]] = []
     with durable.error_context("list directory", path):
-        names = sorted(name for name in os.listdir(fd) if name not in skip)
+        names = sorted(os.listdir(fd))
     for name in names:
         child = path / name
         with durable.error_context("look at", child):

@@ -7,7 +7,6 @@ import errno
 import hashlib
 import threading
 from collections.abc import Awaitable, Callable, Mapping, MutableSet
-from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, Self
@@ -17,10 +16,8 @@ from attrs import frozen
 from quiesce.fsm.ports.store import Fence, FileEntry, Publication, RestoredRecords
 from quiesce.storage.base.store import BaseDraft
 from quiesce.storage.disk import durable, tree
-from quiesce.storage.disk.tree import run_all
 from quiesce.storage.folder.reader import manifest_bytes
 from quiesce.storage.folder.root import Root
-from quiesce.storage.folder.spare import Spare
 from quiesce.storage.format import names
 from quiesce.storage.parts.log import SMALL_BYTES, RecordBatch, RecordLog
 from quiesce.storage.parts.part import BUFFER_BYTES, PartFolder
@@ -48,11 +45,6 @@ class FolderDraft(BaseDraft):
         logs: The store's logs, shared by all snapshots.
         used_logs: The keys in `logs` that this snapshot uses.
         compacted: The keys in `logs` that were already considered for compaction in this save.
-        small_bytes: Keyed records up to this size are written in full, as a plain file.
-        spare: What the folder held when it was taken over from a pruned snapshot.
-        synced_parts: The parts whose directories this process has fsynced.
-        reported_parts: The parts that sealing does not look at, because their files are known to
-            be as reported, and fsynced.
     """
 
     def __init__(
@@ -66,10 +58,6 @@ class FolderDraft(BaseDraft):
         self.root, self.parts, self.logs = root, parts, logs
         self.used_logs: set[LogKey] = set()
         self.compacted: set[LogKey] = set()
-        self.small_bytes = SMALL_BYTES
-        self.spare = Spare()
-        self.synced_parts: set[str] = set()
-        self.reported_parts = frozenset[str]()
 
     @property
     def path(self) -> Path:
@@ -84,34 +72,15 @@ class FolderDraft(BaseDraft):
         return _FolderPrecopy(self, folder)
 
     def file_sizes(self) -> dict[str, int]:
-        """Return the size in bytes of each file that is on disk or in a reported part."""
-        folders = tuple(f"{part}/" for part in self.reported_parts)
-        reported = {f.path: f.size_bytes for f in self.files if f.path.startswith(folders)}
-        return tree.files_below(self.path, skip=self.reported_parts) | reported
+        """Return the size in bytes of each file that is on disk."""
+        return tree.files_below(self.path)
 
     def write_manifest(self, data: bytes) -> None:
-        """Write the manifest, then fsync the directories that are not known to be durable."""
+        """Write the manifest, then fsync all directories, in case their writers have not."""
         durable.write_file(self.path / names.MANIFEST, data)
         durable.crash_point("manifest_written")
-        # A third-party server's folder is fsynced here too, in case its writer has not done so.
-        logs = (file.path for file in self.files if names.segment_of(file.path))
-        synced = self.synced_parts | {path.rpartition("/")[0] for path in logs}
-        due = [
-            self.path / folder
-            for folder, children in tree.subfolders(self.path, self.reported_parts).items()
-            if not self.spare.is_durable(folder, children, is_synced=folder in synced)
-        ]
-        due += self._above_reported_folders()
-        run_all([partial(durable.fsync_directory, folder) for folder in due])
+        tree.fsync_tree(self.path)
         durable.crash_point("sealed")
-
-    def _above_reported_folders(self) -> list[Path]:
-        """Return the directories of reported parts that no writer fsyncs, such as `gym/agent`."""
-        parts = tuple(f"{part}/" for part in self.reported_parts)
-        folders = {path.rpartition("/")[0] for path in self._files if path.startswith(parts)}
-        above = {parent for folder in folders for parent in Path(folder).parents[:-1]}
-        # One is missing if all of its files stay on their nodes.
-        return [self.path / folder for folder in above if durable.exists(self.path / folder)]
 
 
 class FolderPart(PartFolder):
@@ -157,7 +126,7 @@ class FolderPart(PartFolder):
 
         with self._using_log:
             log = self._log or self._take_log()
-            records = log.collection(name, self._draft.small_bytes)
+            records = log.collection(name, SMALL_BYTES)
             if restored is not None:
                 log.continue_from(name, restored)
             return records.stale(versions, _dirty_keys), write
@@ -226,10 +195,7 @@ class FolderPart(PartFolder):
             self._flush(name)
         if self._log is not None:
             self._log.link_into(self, self._batches)
-        files = super().finish()
-        if self._has_changed:
-            self._draft.synced_parts.add(self._part)
-        return files
+        return super().finish()
 
     def _fail_part(self, why: str) -> None:
         """Mark the whole draft as failed, and stop writing this part."""

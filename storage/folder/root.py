@@ -411,18 +411,14 @@ class Root(BaseRoot):
         With `durably`, the rename is fsynced first. Anything that cannot be deleted now is left for
         `empty_trash` or the next start.
         """
-        trash = self.retire(name) if durably else self._to_trash(name)
+        trash = self._to_trash(name)
         if trash is None:
             return False
-        self.delete_trash(trash)
-        return True
-
-    def retire(self, name: str) -> Path | None:
-        """Durably rename a folder to a trash name and return that path, or None if it is gone."""
-        if (trash := self._to_trash(name)) is not None:
+        if durably:
             durable.fsync_root(self.path)
             durable.crash_point("pruned_to_trash")
-        return trash
+        self.delete_trash(trash)
+        return True
 
     def _to_trash(self, name: str) -> Path | None:
         """Rename a folder to a trash name and return that path, or None if it is gone."""

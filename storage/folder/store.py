@@ -10,7 +10,6 @@ still finishes, and `close` waits for it before releasing the root.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import hmac
 import threading
@@ -21,16 +20,15 @@ from typing import Any
 
 from quiesce.fsm.ports.store import Fence, LogAccess, Publication
 from quiesce.storage.base.store import BaseStore
-from quiesce.storage.disk import durable, tree
+from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.draft import FolderDraft, LogKey, Publisher
 from quiesce.storage.folder.key import load_key
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.folder.root import Root, read_records
-from quiesce.storage.folder.spare import Spare
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import normalized
-from quiesce.storage.parts.log import SMALL_BYTES, RecordLog
+from quiesce.storage.parts.log import RecordLog
 from quiesce.storage.parts.part import PartFolder
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
@@ -39,7 +37,6 @@ from quiesce.util.shielding import shield
 log = logger("quiesce.storage")
 
 CLOSE_WAIT_S = 10.0
-_MAX_REUSABLE = 16
 
 
 class DiskExecutor:
@@ -122,8 +119,6 @@ class FolderStore(BaseStore[FolderDraft]):
 
     _drafts = FolderDraft
     _root: Root
-    reported_parts = frozenset[str]()  # A job on a cluster sets this for its drafts.
-    saves_often = False  # A job sets this, so that its snapshots share all they can.
 
     def __init__(
         self,
@@ -136,8 +131,6 @@ class FolderStore(BaseStore[FolderDraft]):
         path = root_path(root)
         super().__init__(Root(path, access, load_key(key, path)), keep_latest)
         self._logs: dict[LogKey, RecordLog] = {}
-        self._spare: tuple[Path, Spare] | None = None
-        self._reusable: dict[str, set[str]] = {}  # by recently sealed snapshot, oldest first
         self._unused: set[LogKey] = set()  # logs that the last snapshot did not use
         self._executor = DiskExecutor()
         self._publisher = Publisher(self._root, self._run)
@@ -182,10 +175,7 @@ class FolderStore(BaseStore[FolderDraft]):
         """
         for task in self._publishing:
             task.cancel()
-        ending: list[asyncio.Task[Any]] = [*self._publishing]
-        if self._reusable:
-            ending.append(asyncio.create_task(self._run(self._drop_spare), name="prune"))
-        if left := await self._executor.end(ending, CLOSE_WAIT_S):
+        if left := await self._executor.end(self._publishing, CLOSE_WAIT_S):
             log.warning(
                 "Closed the store and unlocked %s while this work was still running: %s",
                 self.root,
@@ -197,30 +187,17 @@ class FolderStore(BaseStore[FolderDraft]):
     def _new_draft(self, fence: Fence) -> FolderDraft:
         """Create the unpublished folder for the save with this fencing token."""
         draft = FolderDraft(self.root, fence, self._executor.parts, self._logs)
-        draft.reported_parts = self.reported_parts
         if durable.exists(self.root / draft.id):  # It appeared after the fence was issued.
             raise FileExistsError(
                 errno.EEXIST, names.foreign_ids_message([draft.id]), str(self.root)
             )
-        draft.small_bytes = 0 if self.saves_often else SMALL_BYTES
-        spare, self._spare = self._spare, None
-        if spare is not None and durable.exists(spare[0]):
-            durable.rename_noreplace(spare[0], draft.path)
-            draft.spare = spare[1]
-        else:
-            durable.make_directory(draft.path, self._root.modes.directory)
+        durable.make_directory(draft.path, self._root.modes.directory)
         durable.crash_point("begun")
         return draft
 
     def _seal(self, draft: FolderDraft, body: Mapping[str, Any]) -> None:
         """Write the manifest, and stop caching record files that two saves in a row did not use."""
-        paths = {file.path for file in draft.files}
-        draft.spare.trim(draft.path, paths)
         super()._seal(draft, body)
-        # Only a plain folder on one host is reused. Buckets and relays fill theirs in other ways.
-        if self.saves_often and type(self._root) is Root and not self.reported_parts:
-            recent = list(self._reusable.items())[-_MAX_REUSABLE:]
-            self._reusable = dict([*recent, (draft.id, set(filter(names.is_append_only, paths)))])
         unused = self._logs.keys() - draft.used_logs
         for name in unused & self._unused:
             self._logs.pop(name, None)  # Two snapshots in a row did not use this log.
@@ -235,33 +212,9 @@ class FolderStore(BaseStore[FolderDraft]):
         self._root.empty_trash()
         super()._prune(kept_anchors, keep)
 
-    def _delete(self, snapshot: str) -> None:
-        """Delete a snapshot, except for the directories and links that the next save can reuse."""
-        wanted = self._reusable.pop(snapshot, set()) & self._reusable.get(
-            self._durable or "", set()
-        )
-        if self._spare is not None or not wanted:
-            super()._delete(snapshot)
-        elif (path := self._root.retire(snapshot)) is not None:
-            with contextlib.suppress(OSError):
-                spare = Spare.of(path)
-                # A copy would take up space, and no writer could reuse it.
-                spare.trim(path, {it for it in wanted if durable.stat_path(path / it).st_nlink > 1})
-                # NFS only hides a file that a reader has open, and that would fail the seal.
-                if tree.files_below(path).keys() == spare.files:
-                    self._spare = path, spare
-            if self._spare is None:
-                self._root.delete_trash(path)
-
     def _forget_logs(self) -> None:
         self._logs.clear()
         self._logs = {}  # A late writer returns its log to the old dictionary.
-
-    def _drop_spare(self) -> None:
-        spare, self._spare = self._spare, None
-        self._reusable = {}
-        if spare is not None:
-            self._root.delete_trash(spare[0])
 
     def _begin_restore(self, chosen: str | None) -> None:
         """Begin a restore, and stop reusing the record files of earlier saves.
@@ -270,7 +223,6 @@ class FolderStore(BaseStore[FolderDraft]):
         """
         # Restored records may have the same keys and versions as logged ones, but other content.
         self._forget_logs()
-        self._drop_spare()
         super()._begin_restore(chosen)
 
 

@@ -148,7 +148,6 @@ class PartFolder:
         self._files: dict[str, _PartFile] = {}
         self._open: list[_PartFile] = []
         self._entries: dict[str, FileEntry] = {}
-        self._has_changed = False
 
     @property
     def path(self) -> Path:
@@ -191,7 +190,7 @@ class PartFolder:
         """
         path = self._checked_path(name)
         with self._lock:
-            if self._link(name, fd):
+            if durable.link(fd, name, self._fd):
                 self._entries[path] = evolve(written, path=path)
                 return None
         copy = self.create(name)
@@ -199,16 +198,6 @@ class PartFolder:
             copy.write(chunk)
         with self._lock:
             return copy.duplicate_fd()
-
-    def _link(self, name: str, fd: int) -> bool:
-        """Link a file, or return False. A reused folder may have the link already."""
-        if names.is_append_only(f"{self._part}/{name}"):
-            if durable.is_linked_as(fd, name, self._fd):
-                return True
-            if durable.exists(self.path / name):
-                durable.remove_below(self._root, (*self._parts, name))
-        self._has_changed = True
-        return durable.link(fd, name, self._fd)
 
     def can_link(self, fd: int) -> bool:
         """Return whether this open file can be hard-linked, by trying it."""
@@ -228,7 +217,6 @@ class PartFolder:
     def adopt(self) -> None:
         """Hash, fsync and register files that other code wrote below `path`. Refuses symlinks."""
         with self._lock:
-            self._has_changed = True
             tree.set_modes(self.path, durable.inherited_mode(self._fd), self._fd)
             for name in tree.files_below(self.path, self._fd):
                 path = f"{self._part}/{name}"
@@ -246,7 +234,7 @@ class PartFolder:
                         files.clear()
                     file.open()  # It must exist before its folder is fsynced.
                     files.append(file.finish)
-                folders = tree.directory_fsyncs(self.path) if self._has_changed else []
+                folders = tree.directory_fsyncs(self.path)
                 entries += run_all([*files, *folders])
                 self._files.clear()
                 self._entries |= {entry.path: entry for entry in entries if entry is not None}
@@ -294,7 +282,6 @@ class PartFolder:
                     errno.EEXIST, "this part already has a file of that name", path
                 )
             self._files[path] = file = _PartFile(self, path, self._lock)
-            self._has_changed = True
         return file
 
     def open_descriptor(self, file: _PartFile, path: str, *, new: bool) -> int:

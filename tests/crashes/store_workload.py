@@ -63,7 +63,6 @@ class StoreWorkload:
     async def open(self) -> None:
         await self.store.close()
         self.store = FolderStore(self.root, keep_latest=1)
-        self.store.saves_often = True
         await self.store.open()
 
     async def restore(self) -> None:

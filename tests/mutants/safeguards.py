@@ -43,13 +43,6 @@ FSYNCS = (
         test="tests/unit/storage/parts/test_part.py::test_a_part_is_not_finished_after_an_fsync_that_failed_meanwhile",
     ),
     Safeguard(
-        protects="a reused directory is fsynced if it has changed",
-        file="storage/folder/spare.py",
-        line="children == self.folders.get(folder)",
-        without="folder in self.folders",
-        test="tests/unit/storage/folder/test_frequent_saves.py::test_a_save_fsyncs_exactly_what_has_changed",
-    ),
-    Safeguard(
         protects="a line is stored only once it is synced",
         file="storage/disk/appender.py",
         line="os.fsync(fd)",

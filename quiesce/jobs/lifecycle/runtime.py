@@ -118,7 +118,6 @@ class Runtime:
             )
         self.root = store.root
         self.specs = specs
-        store.saves_often = True
         self.launcher, self._plane_part = BACKEND.get()(store, specs, cluster)
         self._has_queue = data_plane is not None
         if self._has_queue:

@@ -37,7 +37,6 @@ from tests.unit.participants.data_plane.support import Histories, changes, conte
 async def logged(root, segment_bytes=3000, store=None):
     plane = LogDataPlane(root, segment_bytes)
     store = store or FolderStore(root)
-    store.saves_often = True  # as in a job
     engine = Engine(Config(), store, [Histories(), LogPart(plane), KeepsEverything()])
     try:
         await engine.restore(if_none="start")

@@ -128,7 +128,7 @@ def test_every_snapshot_restores_what_the_plane_held(kind, saves):
             assert await content(last.plane) == expected
 
     with tempfile.TemporaryDirectory() as root, pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quiesce.storage.folder.store.FolderStore.saves_often", True)
+        patch.setattr("quiesce.storage.folder.draft.SMALL_BYTES", 0)
         asyncio.run(check(Path(root)))
 
 

@@ -216,6 +216,6 @@ async def test_no_save_is_skipped_after_a_precopy_that_no_commit_has_followed(tm
     await save(job, 1)
     gate = job.servers["resource"].gate
     status = wire.Control(fence=fence(1), **TIMED)
-    assert (await gate.compare(status)).is_unchanged
+    assert (await gate.report_status(status)).is_unchanged
     await precopy(job)
-    assert not (await gate.compare(status)).is_unchanged
+    assert not (await gate.report_status(status)).is_unchanged

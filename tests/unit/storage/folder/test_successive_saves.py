@@ -1,10 +1,9 @@
-"""In a job, a save's cost follows what changed, and each snapshot stays complete."""
+"""Successive snapshots share their record logs, and each stays complete."""
 
 import contextlib
 import errno
 import os
 import random
-from pathlib import Path
 
 import pytest
 
@@ -16,13 +15,17 @@ from quiesce.storage.parts import log
 from tests.folders import body, folders, newest
 
 
+@pytest.fixture(autouse=True)
+def _share_small_records(monkeypatch):
+    monkeypatch.setattr("quiesce.storage.folder.draft.SMALL_BYTES", 0)
+
+
 class Saver:
     """Saves {part: {collection: {key: value}}}, and then checks all snapshots."""
 
     def __init__(self, root):
         self.root = root
         self.store = FolderStore(root)
-        self.store.saves_often = True
         self.expected = {}
         self.restored = {}
 
@@ -87,30 +90,6 @@ def servers(count, turn=0):
     }
 
 
-async def test_a_save_fsyncs_exactly_what_has_changed(tmp_path, monkeypatch):
-    synced = []
-
-    async def synced_by(parts):
-        """Return the directories below the draft's folder, and the number of all fsyncs."""
-        synced.clear()
-        await saver.save(parts)
-        return sorted(path for path in synced if path.startswith("gym")), len(synced)
-
-    def fsync(fd):
-        path = Path(os.readlink(f"/proc/self/fd/{fd}"))
-        synced.append("/".join(path.relative_to(tmp_path).parts[1:]) if path.is_dir() else "")
-
-    async with saving(tmp_path) as saver:
-        monkeypatch.setattr(os, "fsync", fsync)
-        for _ in range(3):
-            directories, _ = await synced_by(servers(8))
-            assert directories == ["gym", "gym/agent", *servers(8)]
-        assert await synced_by(servers(8)) == ([], 4)
-        assert await synced_by(servers(8, turn=1)) == ([], 5)
-        assert await synced_by(servers(9, turn=1)) == (["gym/agent", "gym/agent/8"], 7)
-        assert await synced_by(servers(7, turn=1)) == (["gym/agent"], 5)
-
-
 @pytest.mark.parametrize("operation", ["write", "fsync"])
 async def test_a_log_is_not_used_again_after_a_disk_error(tmp_path, monkeypatch, operation):
     write = os.write
@@ -126,27 +105,6 @@ async def test_a_log_is_not_used_again_after_a_disk_error(tmp_path, monkeypatch,
             assert not await saver.save(servers(1, turn=1))
         assert await saver.save(servers(1, turn=1))
         assert len({file.name for file in tmp_path.rglob("*.log")}) == 2
-
-
-async def test_all_directories_of_a_reported_part_are_fsynced(tmp_path, monkeypatch):
-    synced = set()
-    monkeypatch.setattr(os, "fsync", lambda fd: synced.add(os.fstat(fd).st_ino))
-    async with saving(tmp_path) as saver:
-        saver.store.reported_parts = frozenset({"gym"})
-        synced.clear()
-        await saver.save(servers(2))
-    assert {folder.stat().st_ino for folder in tmp_path.glob("snapshot_*/**/")} <= synced
-
-
-async def test_a_reader_of_a_pruned_snapshot_on_nfs_fails_no_save(tmp_path, monkeypatch):
-    def hide(root, parts):
-        file = root.joinpath(*parts)
-        file.rename(file.with_name(".nfs0001"))
-
-    monkeypatch.setattr(durable, "remove_below", hide)
-    async with saving(tmp_path) as saver:
-        for turn in range(5):
-            assert await saver.save(servers(1, turn))
 
 
 async def test_a_writer_that_outlasts_a_restore_leaves_no_records_to_reuse(tmp_path):
@@ -175,7 +133,7 @@ async def test_snapshots_hold_what_was_saved_and_space_is_reclaimed(
 
     if links != "all":
         monkeypatch.setattr(durable, "link", limited_link)
-    monkeypatch.setattr("quiesce.storage.folder.store.SMALL_BYTES", small_bytes)
+    monkeypatch.setattr("quiesce.storage.folder.draft.SMALL_BYTES", small_bytes)
     monkeypatch.setattr(log, "SEGMENT_BYTES", 1500)
     monkeypatch.setattr(log, "SLACK_BYTES", 1000)
     monkeypatch.setattr(os, "fsync", lambda _: None)
@@ -188,7 +146,6 @@ async def test_snapshots_hold_what_was_saved_and_space_is_reclaimed(
         return {key: key * chance.choice([20] * 9 + [1]) for key in most_of("abcdefgh")}
 
     async with saving(tmp_path) as saver:
-        saver.store.saves_often = not small_bytes
         await saver.save({})
         for _ in range(100):
             parts = {part: {n: records() for n in most_of("xyz")} for part in most_of(["a/b", "c"])}
