@@ -11,18 +11,20 @@ import contextlib
 import re
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
 from attrs import define
 
-from quiesce.participants.histories.archive_format import encode_line, signed
+from quiesce.participants.histories.archive_format import encode_line, pieces_to_store
 from quiesce.participants.histories.history import History
+from quiesce.participants.histories.logged_blobs import LoggedBlobs
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.appender import GroupCommit, LineAppender
 from quiesce.storage.disk.line_file import LineFile, open_inheriting
 from quiesce.storage.disk.paths import resolve_user_path
+from quiesce.util.batching import batches_of_size
 from quiesce.util.daemons import DAEMONS
 from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
@@ -35,6 +37,7 @@ FOLDER = "rollouts"  # the folder below a root in which the commands look for ar
 # age.
 SEGMENT = re.compile(r"rollouts_\d+_\d{8}T\d{6}Z_[0-9a-f]+_\d+\.jsonl")
 SEGMENT_BYTES = 64 << 20
+WRITE_BYTES = 1 << 22  # limits the memory that a line with many blobs takes
 LIMIT_S = 10.0
 MAX_WAIT_S = 1800.0  # The archive may have a disk of its own, whose failure stops no save.
 
@@ -45,9 +48,18 @@ class _Line:
 
     encode: Callable[[], bytes]
     incarnation: int
-    data: bytes = b""
+    blobs: LoggedBlobs | None
+    root_key: bytes | None
+    data: bytes = b""  # without those blobs, and without a signature
     error: Exception | None = None
     is_written: bool = False
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.data) + (self.blobs.size_bytes if self.blobs else 0)
+
+    def pieces(self) -> Iterator[bytes]:
+        return pieces_to_store(self.data, self.blobs.read if self.blobs else None, self.root_key)
 
     def is_due(self) -> bool:
         """Encode the line if necessary, and return whether it still has to be written."""
@@ -101,10 +113,14 @@ class RolloutArchive:
         """
         await self.keep_line(partial(encode_line, history, incarnation), incarnation)
 
-    async def keep_line(self, encode: Callable[[], bytes], incarnation: int) -> None:
-        """Like `keep`, for the line that `encode` returns, with its newline, in a thread."""
-        key = self.root_key
-        line = _Line(encode if key is None else lambda: signed(encode(), key), incarnation)
+    async def keep_line(
+        self, encode: Callable[[], bytes], incarnation: int, blobs: LoggedBlobs | None = None
+    ) -> None:
+        """Like `keep`, for the line that `encode` returns, with its newline, in a thread.
+
+        The `blobs` take the place of its references to them, so that it outlives the job's log.
+        """
+        line = _Line(encode, incarnation, blobs, self.root_key)
         try:
             async with asyncio.timeout(MAX_WAIT_S if self._waits else None):
                 await self._append([line])
@@ -195,13 +211,14 @@ class ArchiveSegments:
         while line is not None:
             with contextlib.closing(self._open(line.incarnation)) as file:
                 batch = [line]
-                room_bytes = self.limit_bytes - file.size_bytes - len(line.data)
+                room_bytes = self.limit_bytes - file.size_bytes - line.size_bytes
                 while (line := next(due, None)) and room_bytes > 0:
                     if line.incarnation != self._incarnation:
                         break
                     batch.append(line)
-                    room_bytes -= len(line.data)
-                file.write(b"".join([each.data for each in batch]))
+                    room_bytes -= line.size_bytes
+                pieces = (piece for each in batch for piece in each.pieces())
+                file.write_pieces(map(b"".join, batches_of_size(pieces, len, WRITE_BYTES)))
             for each in batch:
                 each.is_written = True
                 each.data = b""

@@ -31,6 +31,7 @@ from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.histories.images import filled_rows, with_images
 from quiesce.participants.histories.live import existing_rows
 from quiesce.storage.format.manifest import normalized
+from quiesce.storage.journal.blobs import ReadBlob, resolved_pieces
 from quiesce.storage.journal.deltas import Patch, Patcher
 from quiesce.storage.journal.journal import Record
 from quiesce.storage.journal.records import decode_journal, encode_journal
@@ -118,27 +119,41 @@ def encode_line(history: History, incarnation: int) -> bytes:
     return _with_checksum(json.dumps(record, separators=(",", ":")).encode()[:-1])
 
 
-def _with_checksum(members: bytes) -> bytes:
-    """End a JSON object that lacks its closing brace."""
-    return b'%b,"crc32":"%08x"}\n' % (members, zlib.crc32(members))
+def _with_checksum(members: bytes, checksum_before: int = 0) -> bytes:
+    """End a JSON object that lacks its closing brace, given the checksum of any earlier members."""
+    return b'%b,"crc32":"%08x"}\n' % (members, zlib.crc32(members, checksum_before))
 
 
-def signed(line: bytes, root_key: bytes) -> bytes:
-    """Return an encoded line with a signature before its checksum."""
+def pieces_to_store(line: bytes, read: ReadBlob | None, root_key: bytes | None) -> Iterator[bytes]:
+    """Yield an encoded line with the blobs that it refers to, and with a signature if it has a key.
+
+    The line may be far larger than the memory that this takes.
+    """
+    if read is None and root_key is None:
+        yield line
+        return
     members = line[: line.rindex(b',"crc32":')]
-    return _with_checksum(b'%b,"signature":"%b"' % (members, _signature(members, root_key)))
+    signer = None if root_key is None else _signer(root_key)
+    checksum = 0
+    for piece in [members] if read is None else resolved_pieces(members, read):
+        checksum = zlib.crc32(piece, checksum)
+        if signer is not None:
+            signer.update(piece)
+        yield piece
+    signature = b"" if signer is None else b',"signature":"%b"' % signer.hexdigest().encode()
+    yield _with_checksum(signature, checksum)
 
 
 def is_signed(line: bytes, root_key: bytes) -> bool:
     """Return whether this key has signed the line."""
     found = _SIGNATURE.fullmatch(line[-_SIGNATURE_BYTES:])
-    members = line[:-_SIGNATURE_BYTES]
-    return found is not None and hmac.compare_digest(found[1], _signature(members, root_key))
+    signer = _signer(root_key)
+    signer.update(line[:-_SIGNATURE_BYTES])
+    return found is not None and hmac.compare_digest(found[1], signer.hexdigest().encode())
 
 
-def _signature(members: bytes, root_key: bytes) -> bytes:
-    key = hmac.digest(normalized(root_key), b"archive", "sha256")
-    return hmac.digest(key, members, "sha256").hex().encode()
+def _signer(root_key: bytes) -> hmac.HMAC:
+    return hmac.new(hmac.digest(normalized(root_key), b"archive", "sha256"), digestmod="sha256")
 
 
 def _check(line: bytes) -> None:

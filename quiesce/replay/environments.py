@@ -26,6 +26,7 @@ from quiesce.participants.local.states import Export, StateExporter, Untrusted
 from quiesce.replay.file_changes import Change, FileHistory, Listing
 from quiesce.replay.step_values import Ending
 from quiesce.storage.journal import binary_deltas
+from quiesce.storage.journal.blobs import has_reference
 from quiesce.storage.journal.credentials import known_keys
 from quiesce.storage.journal.journal import STEP, Entry, Failure
 from quiesce.storage.journal.saved_calls import ATTACHED_OBJECT, PICKLED_OBJECT
@@ -392,7 +393,13 @@ class Environment:
         entries, self._abandoned = self._abandoned, []
         state = b""
         is_closed = True
-        for saved in filter(None, (SavedState.of(entry.outcome) for entry in entries)):
+        for entry in entries:
+            if not isinstance(entry.outcome, Reply):
+                continue
+            if has_reference(outcome := self.run.journal.resolved(entry.outcome)):
+                return  # Without that blob, the later deltas might name another session.
+            if (saved := SavedState.of(outcome)) is None:
+                continue
             if saved.delta is not None:
                 state = binary_deltas.decode(saved.delta, state)
             is_closed = saved.is_closed

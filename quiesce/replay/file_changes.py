@@ -13,9 +13,10 @@ from pathlib import Path
 from msgspec import Struct
 
 from quiesce.participants.local.states import Untrusted
+from quiesce.storage.disk.contents import Contents
 from quiesce.storage.journal import binary_deltas
 
-MAX_BYTES = 64 << 20  # of one call's changed files, which the journal keeps in memory
+MAX_BYTES = 64 << 20  # of one call's changed files, which are in memory together
 _CLOCK_TICK_NS = 20_000_000  # File times come from a coarser clock.
 
 Listing = dict[str, tuple[int, ...]]  # by path: its mode, inode, size, and two times
@@ -64,6 +65,9 @@ class FileHistory:
 
     def __init__(self) -> None:
         self._contents: dict[str, bytes] = {}
+        # A journal of an earlier release may have a delta to a file that was removed.
+        self._removed: dict[str, str] = {}  # each one's digest in `_on_disk`
+        self._on_disk = Contents()
 
     def changes(
         self, before: Listing, roots: Iterable[str], folder: str, keys: Iterable[bytes]
@@ -83,6 +87,8 @@ class FileHistory:
         if sum(now[path][2] for path in changed) > MAX_BYTES:
             raise Untrusted(f"one call changes more than {MAX_BYTES >> 20} MB of files")
         changes = [Change(path) for path in removed]
+        for path in removed:
+            self._contents.pop(path, None)
         for path in changed:
             mode, _, _, mtime_ns, _ = now[path]
             content = _read(path, mode)
@@ -104,8 +110,13 @@ class FileHistory:
                 raise OSError(errno.ELOOP, "a symbolic link has replaced its folder", change.path)
             if not change.mode:
                 _remove(path)
+                if content := self._contents.pop(change.path, b""):
+                    self._removed[change.path] = self._on_disk.add(content)
                 continue
-            content = binary_deltas.decode(change.delta, self._contents.get(change.path, b""))
+            base = self._contents.get(change.path, b"")
+            if digest := self._removed.pop(change.path, ""):
+                base = self._on_disk.get(digest)
+            content = binary_deltas.decode(change.delta, base)
             self._contents[change.path] = content
             if change.path not in linked:
                 _write(path, change, content)

@@ -21,6 +21,7 @@ from attrs import evolve, field, frozen
 from msgspec import Struct
 
 from quiesce.models.trained_models import OTHER_MODEL
+from quiesce.storage.journal.blobs import Blobs, ReadBlob, resolved
 from quiesce.storage.journal.credentials import recorded_route
 from quiesce.storage.journal.deltas import (
     Patch,
@@ -419,6 +420,26 @@ def other_models(record: Record) -> tuple[str, ...]:
     return tuple(filter(None, (entry.other_model for entry in record.entries)))
 
 
+def with_references(record: Record, blobs: Blobs) -> Record:
+    """Return the journal with references in place of its large states, which go to `blobs`."""
+    return _with_step_replies(record, blobs.referring)
+
+
+def with_blobs(record: Record, read: ReadBlob) -> Record:
+    """Return the journal with its states in place of references, so that it is complete alone."""
+    return _with_step_replies(record, partial(resolved, read=read))
+
+
+def _with_step_replies(record: Record, convert: Callable[[Reply], Reply]) -> Record:
+    def converted_entry(entry: Entry) -> Entry:
+        if entry.server != STEP or not isinstance(entry.outcome, Reply):
+            return entry
+        reply = convert(entry.outcome)
+        return entry if reply is entry.outcome else evolve(entry, outcome=reply)
+
+    return evolve(record, entries=tuple(map(converted_entry, record.entries)))
+
+
 def new_record(kind: Kind, task: str = "") -> Record:
     """Return an empty journal, begun now, for a rollout whose clock and RNG are not replayed."""
     return Record(Beginning("", 0, time.time_ns() // 1000), task=task, kind=kind)
@@ -430,7 +451,10 @@ class Journal:
     Attributes:
         version: A number that is unique across all journals and is replaced on every change. It
             stays the same while the run is idle.
+        blobs: Where the large states of new steps go, if not into their entries.
     """
+
+    blobs: Blobs | None = None
 
     def __init__(self, record: Record) -> None:
         self.version = next(_VERSIONS)
@@ -567,11 +591,13 @@ class Journal:
         return text in self.task or any(data in reply.body for _, reply in _replies_of(calls))
 
     def revealed(self, entry: Entry, outcome: Reply | Failure) -> Reply | Failure:
-        """Return a call's recorded outcome as it was received, with any keys of URLs in it.
+        """Return a call's recorded outcome as it was received, with its blobs and keys of URLs.
 
         Raises:
             ReplayMismatch: The outcome is a step's, and has a key that is no longer available.
         """
+        if entry.server == STEP and isinstance(outcome, Reply):
+            outcome = self.resolved(outcome)
         try:
             return self._convert_keys(entry, outcome, self.keys.reveal)
         except KeyError:
@@ -580,6 +606,10 @@ class Journal:
                 "environment variable, which has changed or is unset. Keys are not saved, so "
                 "leave the URL out of what the step returns or raises"
             ) from None
+
+    def resolved(self, reply: Reply) -> Reply:
+        """Return a step's recorded reply with the blobs that it refers to, unless they are lost."""
+        return reply if self.blobs is None else resolved(reply, self.blobs.read)
 
     def _convert_keys(
         self, entry: Entry, outcome: Reply | Failure, convert: Callable[[str], str]
@@ -649,6 +679,8 @@ class Journal:
             )
             outcome = self._convert_keys(current, outcome, hide)
             if isinstance(outcome, Reply):
+                if self.blobs is not None and current.server == STEP:
+                    outcome = self.blobs.referring(outcome)
                 outcome = self._reply_patcher(current.server).patch(current.number, outcome)
             no_turn = current.no_turn or (current.call is not None and outcome.good and row is None)
             current = evolve(

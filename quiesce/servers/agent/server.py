@@ -19,7 +19,7 @@ from starlette.requests import Request
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.models.trained_models import TrainedModels
 from quiesce.participants import environment_host
-from quiesce.participants.gym.protocol import blame, branching, weights, wire
+from quiesce.participants.gym.protocol import blame, branching, recovery, weights, wire
 from quiesce.participants.gym.protocol.ends import (
     AGENT_ERROR,
     SETUP_ERROR,
@@ -55,6 +55,7 @@ from quiesce.servers.agent import control_messages, external
 from quiesce.servers.agent.activity import ActivityRecord, Findings
 from quiesce.servers.agent.conversations import Conversations, WorkerTurns
 from quiesce.servers.agent.followers import FollowerWaits, let_followers_quote
+from quiesce.servers.agent.held_blobs import HeldBlobs
 from quiesce.servers.agent.memory_waits import MemoryWaits
 from quiesce.servers.agent.partners import PartnerRun, PartnerTransport
 from quiesce.servers.agent.runs import LoopRun
@@ -75,6 +76,7 @@ from quiesce.servers.http.asgi import (
     error_response,
     log_raised,
 )
+from quiesce.servers.http.limits import STATE_BYTES
 from quiesce.servers.runs import outages, suspects
 from quiesce.servers.runs.journal_log import JournalLog
 from quiesce.servers.runs.options import Loop, Mode
@@ -91,8 +93,9 @@ from quiesce.servers.runs.saved import AgentPart
 from quiesce.servers.runs.server import NO_RUN_TOKEN, RunServer, RunSettings, ending_of
 from quiesce.servers.runs.service_router import ServiceRouter
 from quiesce.servers.runs.write_ahead import WriteAhead
-from quiesce.storage.journal.journal import Record, ReplayMismatch
-from quiesce.storage.journal.records import decode_journal
+from quiesce.storage.journal.blobs import digests_of
+from quiesce.storage.journal.journal import Record, ReplayMismatch, with_blobs, with_references
+from quiesce.storage.journal.records import decode_journal, encode_journal
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.unrecorded import DIVERGED, STEP_CHANGE, rerun_reason, side_effect
 from quiesce.storage.journal.values import decode_task
@@ -160,6 +163,8 @@ class AgentServerCore(RunServer[LoopRun]):
         self._loop = settings.loop
         self._app = settings.app
         self._records_requests = settings.record_requests
+        self._blobs = HeldBlobs()
+        self.app.routes[recovery.LOGGED] = Route(recovery.Logged, self._receive_blobs, STATE_BYTES)
         if settings.log is not None:
             self._journal_log = JournalLog(settings.log)
         elif settings.write_ahead and settings.mode == "export":
@@ -241,6 +246,13 @@ class AgentServerCore(RunServer[LoopRun]):
             why = f'{self.name} cannot replay its loops (mode="restart_only")'
             raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
         plan = self._prepared(plan)
+        blobs = None
+        if self._journal_log is not None:
+            blobs = self._blobs.of(request.rollout_id, request.lineage)
+            plan = evolve(plan, journal=plan.journal and with_references(plan.journal, blobs))
+        elif plan.journal is not None and request.logged:  # Its part must have all of it from now.
+            read = self._blobs.reader(request.rollout_id)
+            plan = evolve(plan, journal=with_blobs(plan.journal, read))
         run = LoopRun(
             request,
             plan,
@@ -252,6 +264,7 @@ class AgentServerCore(RunServer[LoopRun]):
             holds=self._holds_of(request),
             unsaved_tools=self._router.unsaved,
         )
+        run.journal.blobs = blobs
         run.scheduler.replays_effects = self._settings.replay_effects
         run.scheduler.is_saved = self.mode == "export"
         run.root = self.gate.root if run.scheduler.is_saved else None
@@ -471,6 +484,45 @@ class AgentServerCore(RunServer[LoopRun]):
             return PartnerTransport(run, gate, router)
         return JournalTransport(run, gate, router)
 
+    # -- blobs -----------------------------------------------------------------------------------
+
+    async def _receive_blobs(self, message: recovery.Logged) -> wire.Report:
+        """Store blobs from the job's log, for the recovery whose request follows."""
+        try:
+            await self._blobs.receive(message.lines)
+        except ValueError as problem:
+            raise Refused(wire.BAD_REQUEST, f"A logged blob is invalid: {problem}") from None
+        return self.gate.status()
+
+    def _read_logged(self, request: wire.RunRequest) -> SavedRun | None:
+        if not self._blobs.have_arrived(request):  # The trainer sends them again with the next run.
+            raise Refused(
+                self._code_for_unknown_run(request),
+                f"This server lacks saved states of {request.rollout_id}. It may have restarted.",
+            )
+        return super()._read_logged(request)
+
+    async def _lookup(self, message: branching.Lookup) -> branching.Copy:
+        """Return a copy whose journal has its blobs, because a fork may play on any server."""
+        copy = await super()._lookup(message)
+        read = self._blobs.reader(message.rollout_id)
+
+        def complete(journal: dict[str, Any] | None) -> dict[str, Any] | None:
+            if journal is None or not digests_of(journal):
+                return journal
+            return encode_journal(with_blobs(decode_journal(journal), read))
+
+        reply = copy.reply and evolve(copy.reply, journal=complete(copy.reply.journal))
+        return evolve(copy, journal=complete(copy.journal), reply=reply)
+
+    def _forget(self, rollouts: Sequence[str], *, over: bool = True) -> None:
+        super()._forget(rollouts, over=over)
+        self._blobs.forget(rollouts)
+
+    def activate(self, incarnation: int) -> None:
+        super().activate(incarnation)
+        self._blobs.clear()
+
     # -- rollouts that wait for each other --------------------------------------------------------
 
     async def _admit(self, request: wire.RunRequest) -> None:
@@ -581,6 +633,7 @@ class AgentServerCore(RunServer[LoopRun]):
         setback = retries.setback_of(request.rollout_id)
         if request.expect != "recovery":  # They were about another sample.
             setback.failed = setback.suspicion = None
+            self._blobs.forget([request.rollout_id])
         is_unknown = request.rollout_id not in retries.setbacks
         if is_unknown and isinstance(found, SavedRun) and found.journal.suspects:
             setback = retries.setbacks[request.rollout_id] = suspects.load(found.journal)

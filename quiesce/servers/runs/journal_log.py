@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Sequence
+import itertools
+from collections.abc import Iterator, Sequence
 from contextvars import Context
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -12,14 +13,18 @@ from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol.log_keys import journal_key
 from quiesce.participants.gym.saved.agents import SavedRun
+from quiesce.participants.histories.logged_blobs import BlobLine
 from quiesce.replay.context import LIFETIMES
 from quiesce.servers.runs.rollout_states import ServerRun
 from quiesce.servers.runs.saved import journal_line
 from quiesce.storage.disk.appender import GroupCommit
+from quiesce.storage.journal.blobs import Blobs
 from quiesce.storage.journal.journal import REPLY, STEP, Record
 from quiesce.storage.parts.shared_log import id_of
+from quiesce.util.batching import batches_of_size
 
 EVENT_DELAY_S = 1.0  # A call usually follows sooner than this, and then one line has both.
+BATCH_BYTES = 1 << 22  # limits the memory that many blobs take while they are written
 
 
 class JournalChain:
@@ -71,8 +76,17 @@ def _ended_steps(record: Record) -> int:
     return sum(entry.server == STEP and entry.outcome is not None for entry in record.entries)
 
 
+def _blob_lines(run: ServerRun, blobs: Blobs, digests: Sequence[str]) -> Iterator[bytes]:
+    for digest in digests:
+        if (text := blobs.read(digest)) is not None:
+            yield BlobLine(run.rollout_id, run.lineage, text).encode(digest)
+
+
 class JournalLog:
-    """Writes what is new in each journal as one line. Runs that wait together share a write."""
+    """Writes what is new in each journal as one line, after its new blobs.
+
+    Runs that wait together share a write.
+    """
 
     def __init__(self, sink: LogSink) -> None:
         self._sink = sink
@@ -141,8 +155,13 @@ class JournalLog:
             return
         chains = {run: self._chain_of(run) for run in dict.fromkeys(runs) if self.is_behind(run)}
         lines = [chain.next_line(run.state_to_save()) for run, chain in chains.items()]
-        if lines:
-            await self._sink.append_alone(lines)
+        blob_lines = [
+            _blob_lines(run, blobs, blobs.take_unlogged())
+            for run in chains
+            if (blobs := run.journal.blobs) is not None
+        ]
+        for batch in batches_of_size(itertools.chain(*blob_lines, lines), len, BATCH_BYTES):
+            await self._sink.append_alone(batch)
         self._logged.update(chains)
 
     def _chain_of(self, run: ServerRun) -> JournalChain:
