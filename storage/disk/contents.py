@@ -1,4 +1,4 @@
-"""Stores the bytes of one rollout's saved files by SHA-256, until a snapshot copies them."""
+"""Stores the bytes of one rollout's saved files or states by SHA-256, in a temporary file."""
 
 from __future__ import annotations
 

@@ -37,6 +37,10 @@ class Blobs:
 
     def __init__(self, lineage: int) -> None:
         self.lineage = lineage
+        self.clear()
+
+    def clear(self) -> None:
+        """Free the file now, because the runs that refer to this object await the collector."""
         self._unlogged: list[str] = []
         self._digests: set[str] = set()
         self._contents = Contents()

@@ -20,6 +20,7 @@ class HeldBlobs:
         """Return the blobs of this history, which replace those of the rollout's previous one."""
         blobs = self._by_rollout.get(rollout_id)
         if blobs is None or blobs.lineage != lineage:
+            self.forget([rollout_id])
             blobs = Blobs(lineage)
             self._by_rollout[rollout_id] = blobs
         return blobs
@@ -40,7 +41,8 @@ class HeldBlobs:
 
     def forget(self, rollout_ids: Iterable[str]) -> None:
         for rollout_id in rollout_ids:
-            self._by_rollout.pop(rollout_id, None)
+            if blobs := self._by_rollout.pop(rollout_id, None):
+                blobs.clear()
 
     def clear(self) -> None:
-        self._by_rollout.clear()
+        self.forget(list(self._by_rollout))

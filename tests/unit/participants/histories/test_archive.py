@@ -210,3 +210,26 @@ async def test_the_store_and_its_commands_leave_the_folder_alone(tmp_path: Path,
         code, said = run_cli([*command, str(tmp_path)])
         assert (code, "rollouts/" in said) == (0, False), said
     assert (ids_in(tmp_path), caplog.messages) == (["p0_g0"], [])
+
+
+async def test_a_line_whose_blobs_fail_midway_is_written_again_completely(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class FailsOnce:
+        size_bytes = 0
+        reads = 0
+
+        def read(self, digest: str) -> str:
+            self.reads += 1
+            if self.reads == 2:
+                raise OSError(errno.EIO, "Input/output error")
+            return digest[0]
+
+    monkeypatch.setattr("quiesce.participants.histories.archive.WRITE_BYTES", 1)
+    monkeypatch.setattr(appender, "RETRY_EVERY_S", 0)
+    history = ended(result=[["state blob", digit * 64] for digit in "12"])
+    keeper = RolloutArchive(tmp_path / "kept", waits=True)
+    await keeper.keep_line(lambda: encode_line(history, 1), 1, FailsOnce())
+    [file] = files_in(keeper.folder)
+    complete = evolve(history, result=[["state", "1"], ["state", "2"]])
+    assert file.read_bytes() == encode_line(complete, 1)

@@ -6,7 +6,8 @@ import subprocess
 
 import pytest
 
-from quiesce.replay.file_changes import FileHistory, listing_before
+from quiesce.replay.file_changes import Change, FileHistory, listing_before
+from quiesce.storage.journal import binary_deltas
 
 HARD_LINKS = "cp -al ../template/. ."
 SYMBOLIC_LINKS = "ln -s ../template/* ."
@@ -92,3 +93,13 @@ def test_a_file_that_the_agent_has_open_shows_the_restored_content(tmp_path):
     with (workspace / "log").open("w+") as file:
         FileHistory().apply(changes)
         assert file.read() == "line\n"
+
+
+def test_a_file_may_be_a_delta_to_one_that_was_removed(tmp_path):
+    path = tmp_path / "list"
+    old = bytes(range(256))
+    history = FileHistory()
+    history.apply([Change(str(path), 0o100644, 0, binary_deltas.encode(old, b""))])
+    history.apply([Change(str(path))])
+    history.apply([Change(str(path), 0o100644, 0, binary_deltas.encode(old + b"more", old))])
+    assert path.read_bytes() == old + b"more"
