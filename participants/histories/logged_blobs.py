@@ -1,37 +1,20 @@
-"""The blobs of a rollout's journal in a job's row log, where each is a line of its own (F14.12)."""
+"""Reads a journal's blobs from a job's row log, for a recovery or for the archive (F14.12)."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 
-import msgspec
-
-from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
+from quiesce.participants.data_plane.log_lines import JOURNAL
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.plane import DataPlane
 from quiesce.participants.data_plane.row_index import LoggedRow, RowsDamaged, read_with_sources
-from quiesce.participants.gym.protocol.log_keys import blob_key
+from quiesce.participants.gym.protocol.blob_lines import blob_key, decode_blob
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from quiesce.storage.journal.blobs import digests_in, digests_of, marked_as_lost
 from quiesce.util.batching import batches_of_size
 from quiesce.util.daemons import to_daemon
 
 BATCH_BYTES = 1 << 20  # of the blobs that are sent to a worker together
-
-
-class BlobLine(msgspec.Struct, frozen=True):
-    """What a blob's line has in place of a row."""
-
-    rollout_id: str
-    lineage: int
-    text: str
-
-    def encode(self, digest: str) -> bytes:
-        key = blob_key(self.rollout_id, self.lineage, digest)
-        return json_line(JOURNAL, key, msgspec.json.encode(self))
-
-
-decode_blob = msgspec.json.Decoder(BlobLine).decode
 
 
 class LoggedBlobs:

@@ -32,11 +32,14 @@ class Screen:
         return str(zlib.crc32(self.picture))
 
 
-async def agent(task):
+async def agent(task, changes_at=None):
     screen = Screen(task["size_bytes"])
     messages = [{"role": "user", "content": task["name"]}]
-    for _ in range(task["turns"]):
-        reply = await client.post(task["model"], json={"messages": messages})
+    body = {"messages": messages}
+    for turn in range(task["turns"]):
+        if turn == changes_at:
+            body["user"] = "changed"
+        reply = await client.post(task["model"], json=body)
         messages.append(reply.json()["choices"][0]["message"])
         messages.append({"role": "user", "content": await screen.act(messages[-1]["content"])})
     return {"reward": zlib.crc32(screen.picture), "said": [it["content"] for it in messages]}

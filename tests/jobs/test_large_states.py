@@ -168,6 +168,16 @@ async def test_live_and_finished_rollouts_are_forked_at_any_turn(model, new_job,
         assert calls() == 6 + (4 + 3 + 2 + 1) + 1
 
 
+async def test_a_replay_that_differs_goes_back_to_an_earlier_state(
+    model, tmp_path, new_job, task, calls
+):
+    await asyncio.to_thread(interrupt, model, tmp_path, task, 3)
+    changed = partial(agents.agent, changes_at=2)
+    async with new_job(agent=changed, if_diverged="go_back") as job:
+        [[rollout]] = await job.play(1, [task])
+    assert (rollout.result, calls(), model.repeated) == (expected(task), 5, {("screen", 2)})
+
+
 async def test_a_worker_frees_the_blobs_of_a_finished_rollout(model, new_job, task):
     def unnamed_files():
         [worker] = workers()

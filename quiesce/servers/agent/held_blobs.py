@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.histories.logged_blobs import decode_blob
+from quiesce.participants.gym.protocol.blob_lines import decode_blob
 from quiesce.storage.journal.blobs import Blobs, ReadBlob, digests_in
 from quiesce.util.daemons import to_daemon
 

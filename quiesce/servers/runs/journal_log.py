@@ -11,9 +11,9 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
+from quiesce.participants.gym.protocol.blob_lines import BlobLine
 from quiesce.participants.gym.protocol.log_keys import journal_key
 from quiesce.participants.gym.saved.agents import SavedRun
-from quiesce.participants.histories.logged_blobs import BlobLine
 from quiesce.replay.context import LIFETIMES
 from quiesce.servers.runs.rollout_states import ServerRun
 from quiesce.servers.runs.saved import journal_line
