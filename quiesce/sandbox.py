@@ -5,7 +5,6 @@ See docs/reference/sandboxes.md.
 
 from quiesce.sandboxes.backends.by_exec import ExecSandbox, Provider
 from quiesce.sandboxes.backends.container import ContainerSandbox
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.gvisor import GvisorSandbox
 from quiesce.sandboxes.backends.nemo_gym import NemoGymProvider
 from quiesce.sandboxes.backends.overlay import OverlaySandbox
@@ -23,6 +22,7 @@ from quiesce.sandboxes.backends.port import (
     State,
     StateRejected,
 )
+from quiesce.storage.disk.contents import Contents
 
 __all__ = [
     "CommandSandbox",

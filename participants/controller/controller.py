@@ -110,6 +110,7 @@ from quiesce.participants.histories.live import (
     fetch_history,
     with_plain_rows,
 )
+from quiesce.participants.histories.logged_blobs import blobs_of_reply
 from quiesce.storage.journal.values import encode_task, task_digest
 from quiesce.storage.upgrade import upgraded
 from quiesce.util.cancellation import CallCanceller
@@ -725,6 +726,7 @@ class RlController:
             encode = await line_encoder(
                 self.plane, reply, request.incarnation, prompt, service_of(entry.server)
             )
+            blobs = await blobs_of_reply(self.plane, request, reply)
         except (OSError, TimeoutError, ValueError) as error:
             _log.warning(
                 "Could not archive the history of %s (%s). Its result is not affected.",
@@ -732,7 +734,7 @@ class RlController:
                 error,
             )
         else:
-            await self._archive.keep_line(encode, request.incarnation)
+            await self._archive.keep_line(encode, request.incarnation, blobs)
 
     async def history(self, rollout_id: str) -> History:
         """Return the history so far of a rollout that is in flight.

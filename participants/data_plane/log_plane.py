@@ -47,6 +47,7 @@ from quiesce.storage.parts.shared_log import (
     key_of_log,
     read_lines,
 )
+from quiesce.util.batching import batches_of_size
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
 
@@ -60,15 +61,6 @@ READ_ROWS = {TRAIN: 8, CAPTURE: 512}  # how many rows are parsed at once, which 
 
 def _open_sink(writer: LogWriter, _server: str = "") -> LogSink:
     return LogSink(in_own_thread(writer.append))
-
-
-def _take(lines: Iterator[bytes], limit_bytes: int) -> list[bytes]:
-    """Return the next lines, up to the one that reaches this size."""
-    batch = []
-    while limit_bytes > 0 and (line := next(lines, None)):
-        batch.append(line)
-        limit_bytes -= len(line)
-    return batch
 
 
 class LogDataPlane:
@@ -246,7 +238,8 @@ class LogDataPlane:
 
     async def import_lines(self, lines: Iterator[bytes]) -> None:
         """Append and index results of `line_of`. The iterator may block."""
-        while batch := await to_daemon(_take, lines, self.writer.segment_bytes):
+        batches = batches_of_size(lines, len, self.writer.segment_bytes)
+        while batch := await to_daemon(next, batches, None):
             await self._sink.append(batch)
         await self.catch_up()
 

@@ -1,4 +1,4 @@
-"""Reads a journal's blobs from a job's row log, for a recovery or for the archive (F14.12)."""
+"""Reads a journal's blobs from a job's row log, for a recovery or for the archive (F14.15)."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ from quiesce.query.inspection import predict_restore
 from quiesce.query.tail import LoggedWork
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format.manifest import Manifest, check_formats
-from quiesce.storage.journal.journal import Kind
+from quiesce.storage.journal.journal import Kind, with_blobs
 from quiesce.storage.journal.values import plain_result
 from quiesce.storage.parts.part import SavedFolder, has_records
 from quiesce.util import strict
@@ -255,6 +255,8 @@ class _Snapshot:
         self._add_start_overs(inspected, warn)
         if "data_plane" in parts:
             self._add_rows(parts["data_plane"])
+        if self._tail:
+            self._add_blobs(self._tail)
         if self._forkable:
             self._add_sessions(parts.get("gym"))
         played = self._local(parts["local_rollouts"]) if "local_rollouts" in parts else ()
@@ -386,6 +388,13 @@ class _Snapshot:
             if self._forkable:
                 history = evolve(self._found[name].history, rows=rows)
                 self._change(name, rows=with_images(history, self._replies.get(name)).rows)
+
+    def _add_blobs(self, logged: LoggedWork) -> None:
+        """Put the states that the log has as blobs into the journals that refer to them."""
+        for entry in self._entries:
+            journal = self._found[entry.rollout_id].history.journal
+            read = partial(logged.blob_of, entry)
+            self._change(entry.rollout_id, journal=with_blobs(journal, read))
 
     def _logged_rows(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
         tail = self._tail

@@ -26,6 +26,7 @@ from quiesce.participants.data_plane.log_tail import FACT, SavedTail, TailStart
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.records import SavedRows
+from quiesce.participants.gym.protocol.blob_lines import blob_key, decode_blob
 from quiesce.participants.gym.protocol.log_keys import SESSION, journal_keys, session_key
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read_logged_run
 from quiesce.participants.gym.saved.logged_results import read_logged_result
@@ -76,6 +77,13 @@ class LoggedWork:
         if not (records := list(self._records(next(filter(None, ids), "")))):
             return None
         return read_logged_result(records) or read_logged_run(records, entry.rollout_id)
+
+    def blob_of(self, entry: LedgerEntry, digest: str) -> str | None:
+        """Return a text that a rollout's journal refers to, or None if the log lacks it."""
+        key = blob_key(entry.rollout_id, entry.lineage, digest)
+        line_id = self._journal_id(key, is_newest=True) or ""
+        line = self._with_sources(line_id).get(line_id)
+        return None if line is None else decode_blob(line.row).text
 
     def services(self) -> set[str]:
         """Return the services that have logged sessions."""

@@ -99,18 +99,22 @@ class LineFile:
 
     def write(self, data: bytes) -> int:
         """Durably append all or none of lines that the caller retains. Return their offset."""
+        return self.write_pieces([data])
+
+    def write_pieces(self, pieces: Iterable[bytes]) -> int:
+        """Like `write`, for lines that come in at least one piece. Each piece is synced."""
         self._undo_failed_write()
         self._failed_at = os.fstat(self._fd).st_size
         try:
             if not self._failed_at:
                 durable.fsync_root(self.path.parent)
-            offset = append_durably(self._fd, data, self.path)
+            offsets = [append_durably(self._fd, piece, self.path) for piece in pieces]
         except OSError:
             with contextlib.suppress(OSError):
                 self._undo_failed_write()
             raise
         self._failed_at = None
-        return offset
+        return offsets[0]
 
     def _undo_failed_write(self) -> None:
         if self._failed_at is not None and self._failed_at < os.fstat(self._fd).st_size:

@@ -1,4 +1,4 @@
-"""The large states of environments are blobs in a job's log, and stay out of memory (F14.12)."""
+"""The large states of environments are blobs in a job's log, and stay out of memory (F14.15)."""
 
 import asyncio
 import contextlib

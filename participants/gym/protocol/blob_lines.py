@@ -1,4 +1,4 @@
-"""How a job's row log has the blobs of journals, each as a line of its own (F14.12)."""
+"""How a job's row log has the blobs of journals, each as a line of its own (F14.15)."""
 
 from __future__ import annotations
 

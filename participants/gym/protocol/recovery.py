@@ -90,7 +90,7 @@ class Recall:
 
 @frozen
 class Logged:
-    """Take these lines of a job's log, which have sessions, save points or tokens (F14).
+    """Take these lines of a job's log, which have sessions, save points, tokens or blobs (F14).
 
     Attributes:
         ends_restore: They are staged for the restore in progress, and not cached for a recovery.

@@ -14,7 +14,6 @@ import pytest
 from attrs import evolve
 
 from quiesce.checks.conformance.plugin import in_loop
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.port import (
     CommandSandbox,
     ExecRequest,
@@ -26,6 +25,7 @@ from quiesce.sandboxes.backends.port import (
     State,
     saves_processes,
 )
+from quiesce.storage.disk.contents import Contents
 
 ALL_BYTES = bytes(range(256)) * 1024
 # A background shell that counts in memory, and keeps printing to the command that started it.

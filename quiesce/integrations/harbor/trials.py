@@ -31,7 +31,6 @@ from quiesce.integrations.harbor.environment import CommandEnvironment
 from quiesce.integrations.harbor.models import recording
 from quiesce.integrations.harbor.recorder import RetryTrial, TrialRecorder
 from quiesce.local import LocalJob, play
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.port import (
     CommandSandbox,
     ExecRequest,
@@ -50,6 +49,7 @@ from quiesce.sandboxes.terminal.harbor_tasks import (
 from quiesce.sandboxes.terminal.images import task_sandbox
 from quiesce.sandboxes.terminal.options import SandboxKind
 from quiesce.sandboxes.terminal.session import log
+from quiesce.storage.disk.contents import Contents
 from quiesce.util.daemons import to_daemon
 
 MAX_ATTEMPTS = 4

@@ -34,6 +34,8 @@ from quiesce.participants.gym.protocol.log_keys import (
     unlogged_change_key,
 )
 from quiesce.participants.gym.protocol.wire import UNCERTAIN_SESSION, RunReply, RunRequest
+from quiesce.participants.histories.logged_blobs import send_blobs
+from quiesce.storage.journal.blobs import digests_in
 from quiesce.storage.parts.shared_log import id_of
 from quiesce.storage.upgrade.server_parts import LogRecord
 
@@ -146,7 +148,11 @@ class LoggedJournals:
                 async with self._blobs_in_flight:
                     await send_blob(await self._plane.journal_text([blob]))
             if others:
-                return evolve(request, logged=await self._plane.journal_text(others))
+                logged = await self._plane.journal_text(others)
+                if digests_in(logged.encode()):
+                    async with self._blobs_in_flight:
+                        logged = await send_blobs(self._plane, request, logged, send_blob)
+                return evolve(request, logged=logged)
         return request
 
     async def _texts_of(self, key: str) -> AsyncIterator[str]:

@@ -6,7 +6,7 @@ import hashlib
 import secrets
 from pathlib import Path
 
-from quiesce.sandboxes.backends.contents import Contents
+from quiesce.storage.disk.contents import Contents
 
 
 class StateArchive:

@@ -14,7 +14,6 @@ from pathlib import Path
 
 from attrs import define, evolve, frozen
 
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.port import (
     ExecRequest,
     ExecResult,
@@ -30,6 +29,7 @@ from quiesce.sandboxes.backends.processes import INITS, ProcessWatch, list_proce
 from quiesce.sandboxes.backends.running import PROGRAM_ID, RunningSandbox
 from quiesce.sandboxes.backends.scratch import LockedFolder, Scratch
 from quiesce.sandboxes.backends.workspace import Layout, Workspace
+from quiesce.storage.disk.contents import Contents
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
 from quiesce.util.shielding import shield

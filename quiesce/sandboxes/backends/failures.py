@@ -6,7 +6,6 @@ import asyncio
 import functools
 import re
 
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.port import (
     Launch,
     Program,
@@ -15,6 +14,7 @@ from quiesce.sandboxes.backends.port import (
     SandboxError,
     State,
 )
+from quiesce.storage.disk.contents import Contents
 from quiesce.util.logs import logger
 from quiesce.util.shielding import shield
 

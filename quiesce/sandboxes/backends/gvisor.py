@@ -24,7 +24,6 @@ from quiesce.sandboxes.backends.base import INSTALL_DIR, BaseSandbox
 from quiesce.sandboxes.backends.bubblewrap import GENERATED_FILES
 from quiesce.sandboxes.backends.builds import Build, Survey, retiming
 from quiesce.sandboxes.backends.channel import Channel, ChannelState
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.engines import PerTask, container_name, run_program
 from quiesce.sandboxes.backends.failures import HostUnusable
 from quiesce.sandboxes.backends.inside.image import retime
@@ -47,6 +46,7 @@ from quiesce.sandboxes.backends.running import RunningSandbox
 from quiesce.sandboxes.backends.scratch import Scratch, is_in_memory
 from quiesce.sandboxes.backends.surveys import Surveys
 from quiesce.sandboxes.backends.workspace import MAX_BYTES
+from quiesce.storage.disk.contents import Contents
 from quiesce.util.daemons import to_daemon
 
 PAGE_BYTES, MEAN_CHUNK_PAGES, MAX_CHUNK_BYTES = 4096, 32, 1 << 20

@@ -10,7 +10,7 @@ from typing import Any, Protocol, cast, runtime_checkable
 import msgspec
 from attrs import evolve, field, frozen
 
-from quiesce.sandboxes.backends.contents import Contents
+from quiesce.storage.disk.contents import Contents
 from quiesce.util.daemons import to_daemon
 
 Send = Callable[[bytes], Awaitable[bytes]]  # sends a request to the tool and returns its response

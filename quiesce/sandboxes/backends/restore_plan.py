@@ -15,10 +15,10 @@ from typing import Annotated, Literal
 from attrs import field, frozen
 from msgspec import Meta, Struct, structs
 
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.inside.files import VARYING, raw
 from quiesce.sandboxes.backends.port import SandboxError
 from quiesce.sandboxes.backends.processes import ProcessSummary
+from quiesce.storage.disk.contents import Contents
 
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Name = Annotated[str, Meta(max_length=4096)]  # a path

@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.port import (
     ExecRequest,
     ExecResult,
@@ -22,6 +21,7 @@ from quiesce.sandboxes.backends.port import (
     command_env,
 )
 from quiesce.sandboxes.backends.processes import list_processes, runner_name
+from quiesce.storage.disk.contents import Contents
 
 PROGRAM_ID = "\0program"  # identifies the program among the ids of commands
 

@@ -18,8 +18,8 @@ from quiesce.participants.data_plane.log_lines import EXTERNAL, JOURNAL, json_li
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.data_plane.plane import Tag
 from quiesce.participants.gym.protocol.log_keys import BLOBS
-from quiesce.sandboxes.backends.contents import SLACK_BYTES, Contents
 from quiesce.sandboxes.backends.port import State
+from quiesce.storage.disk.contents import SLACK_BYTES, Contents
 from quiesce.storage.parts.shared_log import id_of
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger

@@ -19,7 +19,6 @@ from attrs import asdict, field, frozen
 from msgspec import Struct, structs
 
 from quiesce.sandboxes.backends.builds import Build, Survey, retiming
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.failures import DEATHS
 from quiesce.sandboxes.backends.inside.files import CHUNK_BYTES
 from quiesce.sandboxes.backends.port import (
@@ -43,6 +42,7 @@ from quiesce.sandboxes.backends.restore_plan import (
     is_private,
     mtime_only_changes,
 )
+from quiesce.storage.disk.contents import Contents
 from quiesce.storage.upgrade import upgraded
 from quiesce.util.daemons import to_daemon
 

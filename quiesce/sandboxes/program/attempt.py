@@ -14,7 +14,6 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.models.apis.requests import Request
 from quiesce.models.trained_models import model_of
 from quiesce.participants.gym.protocol.wire import ResumeMethod
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.port import Program, State
 from quiesce.sandboxes.program.budget import OwnLimits
 from quiesce.sandboxes.program.commands import ShellCommands
@@ -25,6 +24,7 @@ from quiesce.sandboxes.program.saver import ProgramContext, Saver
 from quiesce.servers.runs.calls import CallSender, Outcome
 from quiesce.servers.runs.outages import describe_failure, is_unsupported
 from quiesce.servers.runs.rollout_states import GATE
+from quiesce.storage.disk.contents import Contents
 from quiesce.storage.journal.journal import Entry, ReplayMismatch
 from quiesce.util.reply import Reply
 

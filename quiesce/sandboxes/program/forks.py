@@ -8,8 +8,8 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from quiesce.sandboxes.backends.archive import StateArchive
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.program.saved import SavePoint, decode_point, encode_point
+from quiesce.storage.disk.contents import Contents
 from quiesce.storage.journal.journal import Record
 from quiesce.storage.journal.program_journal import fork_details
 

@@ -6,7 +6,6 @@ import asyncio
 
 from quiesce.models.apis.requests import Request
 from quiesce.participants.gym.protocol import wire
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.failures import MAX_IDLE_S
 from quiesce.sandboxes.program.attempt import ProgramAttempt
 from quiesce.sandboxes.program.budget import OwnLimits
@@ -14,6 +13,7 @@ from quiesce.sandboxes.program.runs import ProgramRun
 from quiesce.sandboxes.program.saver import ProgramContext
 from quiesce.servers.runs.calls import Outcome
 from quiesce.servers.runs.resume import plan_for
+from quiesce.storage.disk.contents import Contents
 from quiesce.storage.journal.journal import ReplayMismatch
 
 

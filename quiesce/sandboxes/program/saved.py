@@ -26,11 +26,11 @@ from quiesce.participants.gym.saved.programs import (
     StoredTurnFiles,
     read_part,
 )
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.port import State
 from quiesce.servers.hold.part import KeyedRecords, PartExport, trusted_json_line
 from quiesce.servers.runs import saved as of_runs
 from quiesce.servers.runs.rollout_states import RolloutState, ServerRun
+from quiesce.storage.disk.contents import Contents
 from quiesce.util import strict
 
 MAX_BYTES = 1 << 26  # limit on the replaced versions of one rollout's files

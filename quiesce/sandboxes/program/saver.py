@@ -19,7 +19,6 @@ from quiesce.models.apis import replies
 from quiesce.models.apis.requests import Request
 from quiesce.models.trained_models import TrainedModels
 from quiesce.participants.gym.protocol.wire import ResumeMethod
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.port import IncompleteState, Sandbox, State, saves_processes
 from quiesce.sandboxes.program import saved
 from quiesce.sandboxes.program.budget import Budget, Limits
@@ -30,6 +29,7 @@ from quiesce.sandboxes.program.runs import ProgramRun
 from quiesce.sandboxes.program.saved import SavePoint
 from quiesce.servers.hold.gate import ServerGate
 from quiesce.servers.runs.service_router import ServiceRouter
+from quiesce.storage.disk.contents import Contents
 from quiesce.storage.journal.program_journal import fork_details
 from quiesce.util.daemons import to_daemon
 from quiesce.util.json_values import as_json

@@ -38,7 +38,6 @@ from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.protocol.wire import ResumeMethod
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.participants.gym.saved.chunked_records import Read
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.failures import (
     DEATHS,
     HostUnusable,
@@ -86,6 +85,7 @@ from quiesce.servers.runs import outages
 from quiesce.servers.runs.resume import plan_for
 from quiesce.servers.runs.rollout_states import GATE
 from quiesce.servers.runs.server import RunServer, RunSettings
+from quiesce.storage.disk.contents import Contents
 from quiesce.storage.disk.paths import resolve_user_path
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.journal.credentials import add_known_keys

@@ -16,7 +16,6 @@ from typing import Any
 from attrs import evolve
 
 from quiesce.sandboxes.backends.base import as_list, inside_path
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.failures import start_sandbox
 from quiesce.sandboxes.backends.port import (
     CommandSandbox,
@@ -25,6 +24,7 @@ from quiesce.sandboxes.backends.port import (
     Launch,
     SandboxError,
 )
+from quiesce.storage.disk.contents import Contents
 
 Exec = Callable[[ExecRequest], Awaitable[ExecResult]]
 

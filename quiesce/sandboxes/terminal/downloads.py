@@ -15,12 +15,12 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.failures import UnusableImage, start_sandbox
 from quiesce.sandboxes.backends.port import CommandSandbox, Launch, SandboxError
 from quiesce.sandboxes.terminal.commands import CopyFailed
 from quiesce.sandboxes.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.sandboxes.terminal.solutions import has_solution, run_solution
+from quiesce.storage.disk.contents import Contents
 from quiesce.util.logs import logger
 
 log = logger("quiesce.sandbox")

@@ -19,7 +19,6 @@ from attrs import evolve
 
 from quiesce.sandboxes.backends.base import ToolSandbox
 from quiesce.sandboxes.backends.container import ContainerSandbox
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.engines import (
     ContainerEngine,
     ContainerSettings,
@@ -53,6 +52,7 @@ from quiesce.sandboxes.terminal.harbor_tasks import (
     project_of,
 )
 from quiesce.sandboxes.terminal.options import SandboxKind
+from quiesce.storage.disk.contents import Contents
 from quiesce.util.daemons import to_daemon
 
 LOCK_POLL_S = 0.2

@@ -8,8 +8,8 @@ import msgspec
 from attrs import evolve, field, frozen
 
 from quiesce.sandboxes.backends.archive import StateArchive
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.port import State
+from quiesce.storage.disk.contents import Contents
 
 Chunks = tuple[str, ...]  # the digests of a value's consecutive pieces in `Contents`
 CHUNK_BYTES = 1 << 20

@@ -1,4 +1,4 @@
-"""The blobs of an agent server's rollouts, which their runs store or the trainer sends (F14.12)."""
+"""The blobs of an agent server's rollouts, which their runs store or the trainer sends (F14.15)."""
 
 from __future__ import annotations
 

@@ -250,9 +250,6 @@ class AgentServerCore(RunServer[LoopRun]):
         if self._journal_log is not None:
             blobs = self._blobs.of(request.rollout_id, request.lineage)
             plan = evolve(plan, journal=plan.journal and with_references(plan.journal, blobs))
-        elif plan.journal is not None and request.logged:  # Its part must have all of it from now.
-            read = self._blobs.reader(request.rollout_id)
-            plan = evolve(plan, journal=with_blobs(plan.journal, read))
         run = LoopRun(
             request,
             plan,
@@ -660,9 +657,6 @@ class AgentServerCore(RunServer[LoopRun]):
 
     def begin(self) -> None:
         """Do nothing when a pause starts, because each run stops at its own next call or event."""
-
-    def tracks_all_changes(self) -> bool:
-        return True
 
     def blockers(self) -> list[str]:
         """Return the ids of the rollouts whose calls a hold with drain="calls" still waits for."""

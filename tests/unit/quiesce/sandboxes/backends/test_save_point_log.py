@@ -11,8 +11,8 @@ from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.data_plane.row_index import with_sources
 from quiesce.sandboxes.backends import save_point_log
-from quiesce.sandboxes.backends.contents import Contents
 from quiesce.sandboxes.backends.save_point_log import PackReader, SavePointLog
+from quiesce.storage.disk.contents import Contents
 
 FILE_BYTES = 1000
 

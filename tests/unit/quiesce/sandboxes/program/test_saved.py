@@ -12,7 +12,7 @@ from quiesce import FolderStore
 from quiesce.cli import main
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.saved.programs import read_part
-from quiesce.sandboxes.backends import contents
+from quiesce.storage.disk import contents
 from tests.program_world import DictSandbox, ProgramServerHarness, saved_at
 
 BIG = 1 << 18
