@@ -12,7 +12,6 @@ from attrs import define, field
 from quiesce import Anchor, AsyncBarrier, Config, Engine, FolderStore, PauseFailed, Refused
 from quiesce.controller import Controller, DataPlanePart, ListLoader, RlController, RolloutPump
 from quiesce.gym import Gym, GymCoordinator, GymServer
-from quiesce.jobs.cluster.parts import ClusterGym
 from tests.gym_support import relays_to
 from tests.harness.network import url_of
 from tests.harness.processes import Process
@@ -105,9 +104,8 @@ class SimulatedTrainer:
             prepare_timeout_s=40, lease_s=lease_s, renew_every_s=lease_s / 3, restore_timeout_s=40,
             drain=setup.drain, release_at=setup.release_at, keep_latest=3,
         )  # fmt: skip
-        gym = ClusterGym(self.actor) if setup.has_relays else Gym([self.actor])
         rows = DeferredRows if setup.has_relays else DataPlanePart
-        parts = [gym, rows(self.plane), Controller(self.rl)]
+        parts = [Gym([self.actor]), rows(self.plane), Controller(self.rl)]
         self.engine = Engine(
             config, store, [*parts, *witnesses(self)], barrier=barrier, anchor=lambda: self.anchor
         )

@@ -491,13 +491,13 @@ class AgentServerCore(RunServer[LoopRun]):
             raise Refused(wire.BAD_REQUEST, f"A logged blob is invalid: {problem}") from None
         return self.gate.status()
 
-    def _read_logged(self, request: wire.RunRequest) -> SavedRun | None:
+    def _read_logged(self, request: wire.RunRequest, records: list[Any]) -> SavedRun | None:
         if not self._blobs.have_arrived(request):  # The trainer sends them again with the next run.
             raise Refused(
                 self._code_for_unknown_run(request),
                 f"This server lacks saved states of {request.rollout_id}. It may have restarted.",
             )
-        return super()._read_logged(request)
+        return super()._read_logged(request, records)
 
     async def _lookup(self, message: branching.Lookup) -> branching.Copy:
         """Return a copy whose journal has its blobs, because a fork may play on any server."""
