@@ -2,7 +2,8 @@
 
     root.json                               the root's uuid
     lineage/...                             as in a folder
-    data/000003/...                         the bytes of the snapshots of incarnation 3 (layout.py)
+    data/000003/...                         the bytes of the snapshots of incarnation 3 (layout.py),
+                                            and the tail of its log (log_tail.py)
     snapshots/snapshot_000003-000012.json   the commit object: the manifest, put last
 
 The folder has the whole lineage and all manifests, plus the files of the snapshots that were
@@ -21,7 +22,8 @@ from pathlib import Path
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Fence, FileEntry
-from quiesce.storage.bucket.layout import DATA, Extent, Layout, layout_name, read_layout
+from quiesce.storage.bucket.layout import DATA, Extent, Layout, data_name, layout_name, read_layout
+from quiesce.storage.bucket.log_tail import download_tail, objects_after, objects_of
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.bucket.uploads import Uploaded
 from quiesce.storage.disk import durable, tree
@@ -34,7 +36,9 @@ from quiesce.storage.folder.reader import check_files, manifest_bytes, manifest_
 from quiesce.storage.folder.root import Root, incarnation_name, is_lineage
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
+from quiesce.storage.parts import shared_log
 from quiesce.storage.parts.part import HashingWriter
+from quiesce.storage.parts.shared_log import LogPosition, lines_after, tail_position
 from quiesce.util.logs import logger
 
 log = logger("quiesce.storage")
@@ -60,6 +64,8 @@ class BucketRoot(Root):
         self.uploaded = Uploaded(path)
         self.layouts: dict[str, Layout] = {}  # a cache, by the names of their objects
         self.committed: set[str] = set()  # the snapshots that may have a commit object
+        self.own_log = ""  # the name of the row log that this process writes
+        self._newest_tail: tuple[str, LogPosition | None] = "", None  # a cache, with its snapshot
         self._listed: set[str] = set()  # data objects
         self._sweeps_until_listing = 0
         self._downloading = threading.Lock()
@@ -273,9 +279,12 @@ class BucketRoot(Root):
         it also finds a start that has skipped a number.
         """
         successor = f"lineage/{incarnation_name(self.incarnation + 1)}"
-        is_known = super().newest_incarnation() > self.incarnation
-        if is_known or self.bucket.read(successor) is not None:
+        if self.is_taken_over() or self.bucket.read(successor) is not None:
             super().check_newest()
+
+    def is_taken_over(self) -> bool:
+        """Return whether a newer trainer is known to have opened this root, without a request."""
+        return super().newest_incarnation() > self.incarnation
 
     def increment_incarnation(self) -> None:
         self._forget_uploads()
@@ -305,12 +314,16 @@ class BucketRoot(Root):
     def release(self) -> None:
         """Stop the downloads in flight, and release the local folder's lock."""
         self._closed = True  # Downloads in flight stop at their next piece.
+        self.own_log = ""
         super().release()
 
     # -- files ---------------------------------------------------------------------------------
 
     def check(self, manifest: Manifest) -> None:
-        """Verify the local copy of a snapshot, and download it if that is missing or damaged."""
+        """Verify the local copy of a snapshot, and download it if that is missing or damaged.
+
+        The newest snapshot also gets its tail.
+        """
         try:
             check_files(self.path / manifest.id, manifest)
         except SnapshotRejected as wrong:
@@ -321,6 +334,9 @@ class BucketRoot(Root):
                 wrong.why,
             )
             self._download(manifest)
+        position = tail_position(manifest.facts)
+        if position and position.name != self.own_log and manifest.id == self._newest_snapshot():
+            self._fetch_tail(manifest.fence, position)
 
     def _download(self, manifest: Manifest) -> None:
         """Download the whole snapshot into a new folder, which then replaces the old one."""
@@ -428,6 +444,50 @@ class BucketRoot(Root):
                         source, target = f"{folder.name}/{entry.path}", f"{snapshot}/{entry.path}"
                         tree.move_within(self.path, source, target, existing_levels=1)
 
+    # -- the log's tail (F9.12) ----------------------------------------------------------------
+
+    def _newest_snapshot(self) -> str:
+        """Return the id of the only snapshot that a restore gives a tail (F14.2), or ""."""
+        return max(self.snapshots(), key=names.order_of, default="")
+
+    def tail_start(self) -> LogPosition | None:
+        """Return where the tail of the newest snapshot begins, if it is readable and has one."""
+        snapshot, position = self._newest_tail
+        if (newest := self._newest_snapshot()) != snapshot:
+            try:
+                position = tail_position(self.manifest(newest).facts)
+            except SnapshotRejected:
+                return None
+            self._newest_tail = newest, position
+        return position
+
+    def _fetch_tail(self, fence: Fence, position: LogPosition) -> None:
+        """Replace the local copy of a log by the bucket's, if that has more of the tail.
+
+        They are never merged, because one may have lines that the other has lost and replaced.
+        """
+        with self._scratch(fence) as scratch:
+            download_tail(self.bucket, position, scratch)
+            local = self.path / shared_log.FOLDER
+            downloaded, present = (
+                sum(1 for _ in lines_after(folder, position, self.key))
+                for folder in (scratch, local)
+            )
+            if downloaded > present:
+                durable.close(durable.open_below(self.path, (local.name,), make_from=0))
+                tree.remove_tree(local / position.name)
+                durable.rename_noreplace(scratch / position.name, local / position.name)
+
+    def new_data_name(self, name: str) -> str:
+        """Return the full name for an object of the log, and let `sweep` know of it."""
+        name = data_name(Fence(self.uuid, self.incarnation, 0), name)
+        self._listed.add(name)
+        return name
+
+    def delete_log(self, name: str) -> None:
+        """Delete the objects of this process's log."""
+        self.bucket.delete(it.name for it in objects_of(name, self._listed.copy()))
+
     # -- retention (F9.5) ----------------------------------------------------------------------
 
     def list_soon(self) -> None:
@@ -446,16 +506,19 @@ class BucketRoot(Root):
             self._sweeps_until_listing = LIST_EVERY
 
     def sweep(self) -> None:
-        """Delete the bucket's data objects that no snapshot needs.
+        """Delete the bucket's data objects that no snapshot needs, nor the newest one's tail.
 
         Objects uploaded by a trainer that started after this one are left alone.
         """
         self._sweeps_until_listing -= 1
         named, spared = self._referenced()
         self._listed.update(self.uploaded.objects)
+        unnamed = self._listed - named  # The log's uploader may add to the set meanwhile.
+        if position := self.tail_start():
+            unnamed -= {it.name for it in objects_after(position, unnamed)}
         gone = {
             match[0]
-            for match in filter(None, map(DATA.fullmatch, self._listed - named))
+            for match in filter(None, map(DATA.fullmatch, unnamed))
             if int(match[1]) <= self.incarnation and int(match[1]) not in spared
         }
         for name in gone:

@@ -16,6 +16,7 @@ from obstore.store import ObjectStore
 
 from quiesce.fsm.ports.store import Draft, Fence, FileEntry, SavedSnapshot
 from quiesce.storage.bucket.direct import BucketAddress, RemoteFiles
+from quiesce.storage.bucket.log_tail import LogUploader
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.bucket.root import BucketRoot, commit_name
 from quiesce.storage.bucket.uploads import Upload
@@ -25,6 +26,7 @@ from quiesce.storage.folder.draft import FolderDraft, Publisher
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES
+from quiesce.storage.parts.shared_log import LogWriter
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
 
@@ -161,6 +163,10 @@ class BucketStore(FolderStore):
             self._root.layouts[upload.layout_name] = layout
         finally:
             upload.end()
+
+    # A job calls this for the log that it writes, after it has set `upload_archive`.
+    def log_uploader(self, row_log: LogWriter) -> LogUploader:
+        return LogUploader(self._root, row_log, self.upload_archive)
 
     # These two serve a job on a cluster, whose nodes upload large files themselves.
     async def address_for_nodes(self) -> BucketAddress:

@@ -39,12 +39,14 @@ from quiesce.util.logs import logger
 
 _log = logger("quiesce.storage")
 
+FOLDER = ".rows"  # below a root
 SEGMENT_BYTES = 16 << 20
 _ID_CHARS = 32
 _NONCE_CHARS = 8
 _SIGNATURE_CHARS = 32
 _BLOCK_BYTES = 1 << 12
 _TRIAL_BYTES = 1 << 16
+_OVERLAP_BYTES = 64  # They have a line's nonce, even if the next line's signature follows.
 
 OpenSegment = Callable[[str], int]
 
@@ -85,6 +87,14 @@ class LogPosition(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, name: str, line_id: str, place: Place) -> LogPosition:
         return cls(name, int(_number_in(place.segment.file.path)), place.offset, line_id)
+
+
+def tail_position(facts: Mapping[str, Any]) -> LogPosition | None:
+    """Return where the tail of a snapshot with these facts begins, if it has one (F14)."""
+    try:
+        return msgspec.convert(facts["data_plane"]["tail"]["position"], LogPosition)
+    except (KeyError, TypeError, msgspec.ValidationError):
+        return None
 
 
 OnLine = Callable[[str, bytes, Place], None]  # It gets a line's id, content and place.
@@ -358,6 +368,67 @@ class LogReader:
             if deletes:
                 remove_tree(self._log.folder / self._log.name)
                 self._log.folder.rmdir()
+
+
+class LogCursor:
+    """Reads a log's bytes from a position on, for a copy elsewhere. It blocks, and raises OSError.
+
+    It retains no segment, and verifies no line.
+
+    Attributes:
+        segment: The number of the segment that it has read last.
+        offset: Where that read has ended.
+        is_behind: Whether the log had more bytes then.
+    """
+
+    def __init__(self, log: LogWriter, position: LogPosition) -> None:
+        self._log = log
+        self.segment = position.segment
+        self.offset = position.offset
+        self.is_behind = False
+        self._has_read_segment = False
+        self._overlap = b""  # the last bytes that it has read of this segment
+        self._is_valid = True
+
+    def can_continue(self, position: LogPosition) -> bool:
+        """Return whether it has reached this position, and the log still has what it has read."""
+        return self._is_valid and (self.segment, self.offset) >= (position.segment, position.offset)
+
+    def read(self, limit_bytes: int) -> bytes:
+        """Return the next whole lines of one segment: about so many bytes, or one longer line."""
+        if self._has_read_segment:
+            self.segment += 1
+            self.offset = 0
+            self._overlap = b""
+            self._has_read_segment = False
+        self.is_behind = False
+        # A segment is complete only if the next one existed before it was read.
+        following = self._log.folder / self._log.name / self._log.segment_name(self.segment + 1)
+        is_complete = durable.exists(following)
+        try:
+            with self._log.opened_folder() as folder:
+                fd = durable.open_file(self._log.segment_name(self.segment), folder)
+        except FileNotFoundError:
+            return b""
+        with durable.closing(fd):
+            size_bytes = os.fstat(fd).st_size
+            data = b""
+            stop = self.offset
+            while stop < size_bytes and data.find(b"\n", 1) < 0:
+                stop = min(size_bytes, stop + limit_bytes)
+                data += _read(fd, self.offset + len(data), stop)
+            # Bytes whose fsync has failed may disappear, and other lines then take their place.
+            overlap = _read(fd, self.offset - len(self._overlap), self.offset)
+        self._is_valid = overlap == self._overlap
+        self.is_behind = is_complete or stop < size_bytes or not self._is_valid
+        if not self._is_valid:
+            return b""
+        self._has_read_segment = is_complete and stop >= size_bytes
+        if not self._has_read_segment:
+            data = data[: data.rfind(b"\n") + 1]
+        self.offset += len(data)
+        self._overlap = (self._overlap + data[-_OVERLAP_BYTES:])[-_OVERLAP_BYTES:]
+        return data
 
 
 def lines_after(
