@@ -23,6 +23,7 @@ from tests.s3 import own_environment
 from tests.stores.job import STEPS, client, job, job_attempt
 from tests.stores.relay import Answer, Request, relay
 from tests.stores.servers import NAMES, running
+from tests.unit.storage.bucket.support import Trainer, log_objects, restored, started
 
 pytestmark = pytest.mark.crashes
 STRIDE = 10  # A sampled run kills the job at one in this many requests.
@@ -137,6 +138,20 @@ async def test_a_job_loses_nothing_when_every_request_fails_once(place, fault, t
     assert len(bucket.names("snapshots")) == 1
     assert {name.partition("/")[0] for name in bucket.names("data")} == {"000002"}
     assert await job_attempt(place.client(), tmp_path / "empty", 7) == STEPS[-1]
+
+
+async def test_the_tail_of_the_log_reaches_an_empty_disk(place, tmp_path, held):
+    trainer = Trainer(await started(place.client(), tmp_path / "lost"))
+    await trainer.save()
+    for number in range(24):
+        trainer.upload(number)
+        if number == 5:
+            await trainer.save()
+    assert await restored(place.client(), tmp_path / "empty") == list(range(6, 24))
+    trainer.uploader.delete_all()
+    await trainer.store.close()
+    assert log_objects(place.client()) == []
+    held("restored from the tail of its log")
 
 
 def test_a_bulk_delete_continues_past_missing_objects(place, held):

@@ -8,68 +8,21 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import obstore
 import pytest
 from obstore.store import MemoryStore
 
 from quiesce.storage.bucket import log_tail
-from quiesce.storage.bucket.store import BucketStore
 from quiesce.storage.parts.shared_log import (
     FOLDER,
-    LogPosition,
-    LogReader,
     LogWriter,
-    key_of_log,
     line_of,
-    lines_after,
-    tail_position,
 )
 from tests import s3
-from tests.folders import body, newest
-from tests.unit.storage.bucket.support import names, started
+from tests.folders import newest
+from tests.unit.storage.bucket.support import Trainer, log_objects, restored, started
 
 KEY = b"k" * 32
-
-
-class Trainer:
-    """A store with a row log of small segments, whose lines are numbers."""
-
-    def __init__(self, store: BucketStore, key: bytes | None = None) -> None:
-        self.store = store
-        name = os.urandom(5).hex()
-        self.log = LogWriter(store.root / FOLDER, name, 400, key_of_log(key, name))
-        self.uploader = store.log_uploader(self.log)
-        self._reader = LogReader(self.log)
-        self._segments: list[object] = []  # The reader deletes those that nothing refers to.
-        self._end = LogPosition(name)
-
-    def append(self, *numbers: int) -> None:
-        for number in numbers:
-            self.log.append([line_of(b"%d" % number)])
-
-    def upload(self, *numbers: int) -> None:
-        self.append(*numbers)
-        while self.uploader.upload_next():
-            pass
-
-    def cut(self) -> LogPosition:
-        def note(line_id: str, _: bytes, place: Any) -> None:
-            self._segments.append(place.segment)
-            self._end = LogPosition.of(self.log.name, line_id, place)
-
-        self._reader.read_new(note)
-        return self._end
-
-    async def save(self, position: LogPosition | None = None) -> None:
-        facts = {"data_plane": {"tail": {"position": msgspec.to_builtins(position or self.cut())}}}
-        draft = await self.store.begin(await self.store.fence())
-        await self.store.seal(draft, body(facts=body()["facts"] | facts))
-        assert (await self.store.publish(draft)).published
-        await self.store.prune()
-
-    def segments(self) -> list[Path]:
-        return sorted((self.log.folder / self.log.name).iterdir())
 
 
 @pytest.fixture
@@ -91,22 +44,6 @@ async def start(objects, tmp_path):
     yield start_trainer
     for store in stores:
         await store.close()
-
-
-async def restored(objects: Any, disk: Path, key: bytes | None = None) -> list[int]:
-    """Return the tail that a start on this disk gets."""
-    store = BucketStore(objects, disk, key=key)
-    await store.open()
-    try:
-        position = tail_position((await newest(store)).facts)
-    finally:
-        await store.close()
-    return [int(content) for _, content in lines_after(disk / FOLDER, position, key)]
-
-
-def log_objects(objects: Any) -> list[str]:
-    found = [name for name in names(objects, "data") if name.endswith(".log")]
-    return sorted(found, key=lambda name: int(name.split("-")[1]))
 
 
 @pytest.mark.parametrize("key", [None, KEY], ids=["unsigned", "signed"])
