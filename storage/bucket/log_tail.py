@@ -12,21 +12,17 @@ import gzip
 import io
 import re
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import batched
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.tree import MAX_THREADS, run_parallel
-from quiesce.storage.parts.shared_log import LogCursor, LogPosition, LogWriter
+from quiesce.storage.parts.shared_log import LogPosition, LogWriter
 
-if TYPE_CHECKING:
-    from quiesce.storage.bucket.root import BucketRoot
-
-OBJECT_BYTES = 4 << 20  # before compression, unless one line is longer
 _MAX_OBJECT_BYTES = 1 << 30
 _NAME = re.compile(r"data/[0-9]+/([0-9a-f]+)-([0-9]{1,12})-([0-9]{1,12})-([0-9]{1,12})\.log")
 
@@ -38,6 +34,13 @@ class LogObject(NamedTuple):
     segment: int
     offset: int
     name: str
+
+
+def encode_object(
+    log_name: str, number: int, segment: int, offset: int, data: bytes
+) -> tuple[str, bytes]:
+    """Return an object's name without its folder, and its content."""
+    return f"{log_name}-{number}-{segment}-{offset}.log", gzip.compress(data, compresslevel=1)
 
 
 def objects_of(log_name: str, names: Iterable[str]) -> list[LogObject]:
@@ -55,55 +58,6 @@ def objects_after(position: LogPosition, names: Iterable[str]) -> list[LogObject
     start = position.segment, position.offset
     first = max((it.number for it in objects if (it.segment, it.offset) <= start), default=0)
     return [it for it in objects if it.number >= first]
-
-
-class LogUploader:
-    """Uploads the tail of this process's log, one object at a time. Its methods block.
-
-    It follows the newest snapshot, so after an outage it skips what that has saved meanwhile.
-
-    Args:
-        upload_archive: Uploads the histories of the rollouts that have finished (F9.11).
-    """
-
-    def __init__(
-        self, root: BucketRoot, log: LogWriter, upload_archive: Callable[[], None] | None
-    ) -> None:
-        self._root = root
-        self._log = log
-        self._upload_archive = upload_archive
-        self._cursor: LogCursor | None = None
-        self._number = 0
-        # A request that has failed may still arrive, so a name never gets other content.
-        self._unsent: tuple[str, bytes] | None = None
-        root.own_log = log.name
-
-    def upload_next(self) -> bool:
-        """Upload the next new lines, if any. Return whether more may wait, or raise OSError."""
-        start = self._root.tail_start()
-        if start is None or start.name != self._log.name or self._root.is_taken_over():
-            return False
-        if self._cursor is None or not self._cursor.can_continue(start):
-            self._cursor = LogCursor(self._log, start)
-            self._number += 1  # The gap shows that the next object does not continue the last.
-            self._unsent = None
-        is_retry = self._unsent is not None
-        if not is_retry and (data := self._cursor.read(OBJECT_BYTES)):
-            self._number += 1
-            offset = self._cursor.offset - len(data)
-            name = f"{self._log.name}-{self._number}-{self._cursor.segment}-{offset}.log"
-            self._unsent = self._root.new_data_name(name), gzip.compress(data, compresslevel=1)
-        if self._unsent is not None:
-            if self._upload_archive is not None:  # It has every history that these lines finish.
-                self._upload_archive()
-            name, data = self._unsent
-            self._root.bucket.upload(name, len(data), iter([data]))
-            self._unsent = None
-        return is_retry or self._cursor.is_behind
-
-    def delete_all(self) -> None:
-        """Delete the uploaded objects, because the last snapshot has all of the job's work."""
-        self._root.delete_log(self._log.name)
 
 
 def download_tail(bucket: Bucket, position: LogPosition, folder: Path) -> None:

@@ -16,7 +16,7 @@ from obstore.store import ObjectStore
 
 from quiesce.fsm.ports.store import Draft, Fence, FileEntry, SavedSnapshot
 from quiesce.storage.bucket.direct import BucketAddress, RemoteFiles
-from quiesce.storage.bucket.log_tail import LogUploader
+from quiesce.storage.bucket.log_uploader import LogUploader
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.bucket.root import BucketRoot, commit_name
 from quiesce.storage.bucket.uploads import Upload

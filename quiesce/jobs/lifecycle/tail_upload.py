@@ -18,7 +18,7 @@ from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
 
 if TYPE_CHECKING:
-    from quiesce.storage.bucket.log_tail import LogUploader
+    from quiesce.storage.bucket.log_uploader import LogUploader
 
 log = logger("quiesce.job")
 

@@ -12,7 +12,7 @@ import obstore
 import pytest
 from obstore.store import MemoryStore
 
-from quiesce.storage.bucket import log_tail
+from quiesce.storage.bucket import log_uploader
 from quiesce.storage.parts.shared_log import (
     FOLDER,
     LogWriter,
@@ -76,7 +76,7 @@ async def test_only_new_whole_lines_are_uploaded(start, objects, tmp_path):
 
 
 async def test_a_backlog_is_sent_in_small_objects(start, objects, tmp_path, monkeypatch):
-    monkeypatch.setattr(log_tail, "OBJECT_BYTES", 100)
+    monkeypatch.setattr(log_uploader, "OBJECT_BYTES", 100)
     trainer = await start()
     numbers = [*range(20), 10**300, *range(20, 30)]
     trainer.upload(*numbers)
