@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from quiesce.storage.bucket.log_tail import encode_object
 from quiesce.storage.bucket.root import BucketRoot
-from quiesce.storage.parts.shared_log import LogCursor, LogWriter
+from quiesce.storage.parts.shared_log import LogCursor, LogPosition, LogWriter
 
 OBJECT_BYTES = 4 << 20  # before compression, unless one line is longer
 
@@ -18,6 +18,9 @@ class LogUploader:
 
     Args:
         upload_archive: Uploads the histories of the rollouts that have finished (F9.11).
+
+    Attributes:
+        new_objects: How many objects it has uploaded since the last snapshot, or a reset.
     """
 
     def __init__(
@@ -28,6 +31,8 @@ class LogUploader:
         self._upload_archive = upload_archive
         self._cursor: LogCursor | None = None
         self._number = 0
+        self._start: LogPosition | None = None
+        self.new_objects = 0
         # A request that has failed may still arrive, so a name never gets other content.
         self._unsent: tuple[str, bytes] | None = None
         root.own_log = log.name
@@ -37,6 +42,9 @@ class LogUploader:
         start = self._root.tail_start()
         if start is None or start.name != self._log.name or self._root.is_taken_over():
             return False
+        if start != self._start:
+            self._start = start
+            self.new_objects = 0
         if self._cursor is None or not self._cursor.can_continue(start):
             self._cursor = LogCursor(self._log, start)
             self._number += 1  # The gap shows that the next object does not continue the last.
@@ -54,6 +62,7 @@ class LogUploader:
             name, content = self._unsent
             self._root.bucket.upload(name, len(content), iter([content]))
             self._unsent = None
+            self.new_objects += 1
         return is_retry or self._cursor.is_behind
 
     def delete_all(self) -> None:

@@ -14,7 +14,6 @@ from tests.jobs import attached_agents
 from tests.jobs.model import served, until, wait_until
 from tests.jobs.run_folder import Folder
 from tests.jobs.support import (
-    WRITING_AHEAD,
     descendants,
     expected,
     finish,
@@ -27,7 +26,6 @@ from tests.jobs.support import (
 
 TASKS = tasks_of(1)
 RESULTS = [[expected(task, 0), expected(task, 1)] for task in TASKS]
-NO_PERIODIC_SAVES = "--config", "snapshot_attempt_interval_s=3600"
 
 
 @pytest.fixture
@@ -36,8 +34,8 @@ def url(tmp_path):
     return (tmp_path / "bucket").as_uri()
 
 
-def job_in(bucket, staging, model_url):
-    return quiesce.Job(BucketStore(bucket, staging), **options(model_url, **WRITING_AHEAD))
+def job_in(bucket, staging, model_url, **more):
+    return quiesce.Job(BucketStore(bucket, staging), **options(model_url, config={}, **more))
 
 
 async def play(*arguments):
@@ -79,7 +77,7 @@ def test_a_job_repeats_no_reply_and_keeps_its_conversations(model, tmp_path, url
 def test_a_run_keeps_the_results_of_its_tail(model, tmp_path, url, has_earlier_start):
     folder = Folder(tmp_path, model)
     folder.write(tasks := tasks_of("", 5))
-    flags = "--bucket", url, "--concurrency", 1, *NO_PERIODIC_SAVES
+    flags = "--bucket", url, "--concurrency", 1
     if has_earlier_start:
         assert folder.run(*flags, "--limit", 1)[0] == 0
     model.holds = lambda prompt, turn: (prompt, turn) == ("st3/0", 2)
@@ -113,7 +111,7 @@ def test_a_run_notices_a_change_of_code_that_it_has_loaded_since_its_snapshot(mo
     (tmp_path / "grader.py").write_text("REWARD = 1\n")
     folder = Folder(tmp_path, model)
     folder.write([{"name": "early"}, {"name": "late"}])
-    flags = "--bucket", url, "--concurrency", 1, *NO_PERIODIC_SAVES
+    flags = "--bucket", url, "--concurrency", 1
     model.holds = lambda prompt, _: prompt == "late again"
     with folder.start(*flags, agent=("--agent", "agent:run")) as process:
         wait_until(lambda: model.held and folder.results() and saved_turns(url) == [1])
@@ -127,7 +125,7 @@ def test_a_run_notices_a_change_of_code_that_it_has_loaded_since_its_snapshot(mo
 
 async def play_attached(bucket, staging, *urls):
     store = BucketStore(bucket, staging)
-    async with attached_agents.new_job(store, *urls, **WRITING_AHEAD) as job:
+    async with attached_agents.new_job(store, *urls) as job:
         [[one]] = await job.play(1, attached_agents.tasks(*urls, ["id"]))
     print(json.dumps([one.reward, one.ran_again]))
 
@@ -191,3 +189,28 @@ async def test_a_stop_whose_save_fails_completes_the_tail(model, tmp_path, monke
         model.release()
         assert await play(bucket.store(), tmp_path / "empty", model.url) == RESULTS
     assert model.repeated == set()
+
+
+async def test_a_checkpoint_may_be_ahead_of_the_tail(model, tmp_path, url):
+    model.holds = lambda _, turn: turn == 2
+    async with job_in(url, tmp_path / "lost", model.url) as job:
+        playing = asyncio.create_task(job.play(1, TASKS))
+        await until(lambda: saved_turns(url) == [2] * 4)
+        lagging = shutil.copytree(tmp_path / "bucket", tmp_path / "lagging")
+        model.release()
+        await playing
+    async with job_in(lagging.as_uri(), tmp_path / "empty", model.url, step=1) as job:
+        groups = await job.play(2, tasks := tasks_of(2))
+    results = [[rollout.result for rollout in group] for group in groups]
+    assert results == [[expected(task, 0), expected(task, 1)] for task in tasks]
+    assert model.repeated == set()
+
+
+async def test_a_tail_of_many_objects_gets_a_snapshot(model, tmp_path, url, monkeypatch):
+    monkeypatch.setattr("quiesce.jobs.lifecycle.tail_upload.OBJECTS_PER_SNAPSHOT", 1)
+    model.holds = lambda _, turn: turn == 2
+    async with job_in(url, tmp_path / "run", model.url) as job:
+        playing = asyncio.create_task(job.play(1, TASKS))
+        await until(lambda: len(list(tmp_path.glob("bucket/snapshots/*"))) > 1)
+        model.release()
+        await playing

@@ -12,6 +12,7 @@ from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.timing import now_s
 from quiesce.jobs.playing.controllers import JobController
 from quiesce.participants.data_plane.log_plane import LogDataPlane
+from quiesce.participants.data_plane.log_tail import LiveTail
 from quiesce.participants.gym.client.client import cancel_all
 from quiesce.util.daemons import SerialDaemonExecutor, to_daemon
 from quiesce.util.error_log import ThrottledLog
@@ -24,32 +25,35 @@ log = logger("quiesce.job")
 
 UPLOAD_EVERY_S = 1.0
 LAST_UPLOAD_S = 5.0
+OBJECTS_PER_SNAPSHOT = 300  # A restore reads them one by one, and loses all after a gap.
 
 
 @contextlib.asynccontextmanager
-async def uploading_tail(store: Store, rl: JobController) -> AsyncIterator[None]:
+async def uploading_tail(
+    store: Store, plane: LogDataPlane, rl: JobController
+) -> AsyncIterator[None]:
     """Upload the log's new lines during the block, if the store has a bucket. Nobody waits for it.
 
     The block should end with the job's last save.
     """
-    plane = rl.plane
-    if not (hasattr(store, "log_uploader") and isinstance(plane, LogDataPlane) and plane.tail):
+    if not hasattr(store, "log_uploader"):
         yield
         return
-    upload = _TailUpload(store.log_uploader(plane.writer), rl)
+    upload = _TailUpload(store.log_uploader(plane.writer), plane.tail, rl)
     repeating = asyncio.create_task(upload.repeat())
     try:
         yield
     finally:
         await cancel_all([repeating])
-        await upload.end(is_saved=plane.tail.is_saved)
+        await upload.end()
 
 
 class _TailUpload:
     """Calls a `LogUploader` in one thread, so that a request that hangs holds back the next."""
 
-    def __init__(self, uploader: LogUploader, rl: JobController) -> None:
+    def __init__(self, uploader: LogUploader, tail: LiveTail, rl: JobController) -> None:
         self._uploader = uploader
+        self._tail = tail
         self._rl = rl
         self._thread = SerialDaemonExecutor()
 
@@ -65,13 +69,19 @@ class _TailUpload:
                 errors.record("Could not upload the newest turns to the bucket", error, then)
             else:
                 errors.reset()
+            if self._uploader.new_objects >= OBJECTS_PER_SNAPSHOT:
+                self._uploader.new_objects = 0
+                self._tail.needs_snapshot.set()
             await asyncio.sleep(next_s - now_s())
 
-    async def end(self, *, is_saved: bool) -> None:
+    async def end(self) -> None:
         """Delete the tail if the last save has made it needless, and otherwise complete it."""
         with contextlib.suppress(OSError):  # The next start continues from what has arrived.
             async with asyncio.timeout(LAST_UPLOAD_S):
-                await (self._in_thread(self._uploader.delete_all) if is_saved else self._catch_up())
+                if self._tail.is_saved:
+                    await self._in_thread(self._uploader.delete_all)
+                else:
+                    await self._catch_up()
 
     async def _log_loaded_code(self) -> None:
         """Add the files that workers have loaded to the ledger. An empty disk lacks their list."""
