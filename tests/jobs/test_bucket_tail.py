@@ -85,6 +85,7 @@ def test_a_run_keeps_the_results_of_its_tail(model, tmp_path, url, has_earlier_s
         wait_until(lambda: model.held and len(folder.results()) == 3 and 2 in saved_turns(url))
         kill(process, model)
     shutil.rmtree(folder.out)
+    assert len(list(tmp_path.glob(f"bucket/snapshots/*00000{1 + has_earlier_start}-*"))) == 1
     folder.write([*tasks[:3], {"name": "changed"}])
     code, _, err = folder.run(*flags)
     assert (code, "task 3 has changed" in err) == (1, True), err
