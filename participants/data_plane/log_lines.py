@@ -33,6 +33,7 @@ from quiesce.util.jsontext import loads
 JOURNAL = "journal"  # Each line continues its base, and the key names a run.
 LEDGER = "ledger"  # These lines are not indexed, because only a restore reads them.
 SHARED_STATE = "shared"  # Nor are these, whose key is a rollout that uses shared state, or "".
+FILES = "files"  # Nor are these, with what `quiesce run` has appended to the file in their key.
 EXTERNAL = "external"  # In a journal line's tag, the sandbox states that it keeps from deletion.
 
 _dumps = json.JSONEncoder(separators=(",", ":")).encode

@@ -15,6 +15,7 @@ from typing import Any
 
 from quiesce.participants.data_plane.log_lines import (
     EXTERNAL,
+    FILES,
     JOURNAL,
     LEDGER,
     SHARED_STATE,
@@ -38,6 +39,7 @@ from quiesce.participants.data_plane.row_index import (
 )
 from quiesce.storage.disk.appender import GroupCommit, in_own_thread
 from quiesce.storage.parts.shared_log import (
+    FOLDER,
     SEGMENT_BYTES,
     LogPosition,
     LogReader,
@@ -53,7 +55,6 @@ from quiesce.util.logs import logger
 
 _log = logger("quiesce.data_plane")
 
-FOLDER = ".rows"
 CLOSE_TIMEOUT_S = 5.0
 MAX_COPIED_SEGMENTS = 8  # in one compaction, which delays a save
 READ_ROWS = {TRAIN: 8, CAPTURE: 512}  # how many rows are parsed at once, which limits the memory
@@ -112,7 +113,7 @@ class LogDataPlane:
         await self._follow(())
         while self._arrived:
             line_id, head, place = self._arrived.popleft()
-            if head.partition not in (LEDGER, SHARED_STATE):
+            if head.partition not in (LEDGER, SHARED_STATE, FILES):
                 self.index.add_line(line_id, head, place)
             self.tail.note_line(head, place)
             if not self._arrived:

@@ -21,7 +21,6 @@ from quiesce.participants.data_plane.log_lines import (
     head_of,
     parse_line,
 )
-from quiesce.participants.data_plane.log_plane import FOLDER
 from quiesce.participants.data_plane.log_tail import FACT, SavedTail, TailStart
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.participant import INSPECTED
@@ -32,6 +31,7 @@ from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read
 from quiesce.participants.gym.saved.logged_results import read_logged_result
 from quiesce.query.inspection import is_logged
 from quiesce.storage.format.manifest import Manifest
+from quiesce.storage.parts.shared_log import FOLDER
 
 
 class LoggedWork:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -49,6 +49,7 @@ from quiesce.participants.histories.history import History
 from quiesce.run.provenance import models_of, sampling_of
 from quiesce.run.results_file import ResultsFile
 from quiesce.run.rollout_result import DERIVED_MARKS, MARKS, RolloutResult
+from quiesce.run.saved_files import SavedFiles
 from quiesce.run.settings import BatchSettings
 from quiesce.run.task_log import TaskLog
 from quiesce.storage.journal.tagged_values import untagged
@@ -71,8 +72,14 @@ class _FileTasks(TaskSource):
 
     loader: TaskLog
 
-    def __init__(self, tasks: TaskLog, samples_to_play: Callable[[int], Sequence[int]]) -> None:
+    def __init__(
+        self,
+        tasks: TaskLog,
+        samples_to_play: Callable[[int], Sequence[int]],
+        flush: Callable[[TaskLog], Awaitable[None]],
+    ) -> None:
         super().__init__(tasks, SourceKind.TASK_FILE)
+        self._flush = flush
         self._samples_to_play = samples_to_play
         self._unused_runs: dict[str, int] = {}  # the first such number of each restored group
 
@@ -85,7 +92,7 @@ class _FileTasks(TaskSource):
         return self.loader.position(number)
 
     async def flush(self) -> None:
-        await self.loader.flush()
+        await self._flush(self.loader)
 
     @contextlib.contextmanager
     def loading(self, rl: JobController, saved: Records, found: Found | None) -> Iterator[None]:  # noqa: ARG002
@@ -115,7 +122,9 @@ class ResultCollector(ResultSink):
         on_reply: Callable[[RunReply], None],
         *,
         keep_going: bool,
+        saved_files: SavedFiles | None = None,
     ) -> None:
+        self._saved_files = saved_files
         self.code = settings.code_version(runtime.root)
         result_row = partial(_result_row, self.code)
         super().__init__(training_rows.takes_packed_rows(result_row))
@@ -126,7 +135,7 @@ class ResultCollector(ResultSink):
             runtime.plane,
             runtime.barrier,
             runtime.gym,
-            source=_FileTasks(tasks, self._samples_to_play),
+            source=_FileTasks(tasks, self._samples_to_play, self._flush),
             sink=self,
             settings=ControllerSettings(
                 group_size=settings.samples,
@@ -239,7 +248,7 @@ class ResultCollector(ResultSink):
                     sealed.get(entry.rollout_id, {"end": LOST, "error": f"Given up: {why}"})
                 )
             self._write(group, rows)
-            await self._results.flush()
+            await self._flush(self._results)
 
     async def _drop_stale_groups(self) -> None:
         """Discard the restored groups that have results, a false start or a misread task."""
@@ -294,8 +303,13 @@ class ResultCollector(ResultSink):
         self.rl.model_check.add(rows.values())
         for group in groups:
             self._write(group, [rows[entry.rollout_id] for entry in self.rl.ledger.group(group)])
-        await self._results.flush()
+        await self._flush(self._results)
         await self.rl.commit(step, partial(asyncio.sleep, 0))
+
+    async def _flush(self, file: ResultsFile | TaskLog) -> None:
+        await file.flush()
+        if self._saved_files is not None:
+            await self._saved_files.flush()
 
     def _write(self, group: str, rows: Sequence[Row]) -> None:
         """Append one task's result rows to the results file, unless it has them already."""

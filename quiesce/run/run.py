@@ -158,7 +158,7 @@ class BatchRun:
         specs = settings.specs(workers)
         self._runtime = Runtime(store, specs, config_of(config), cluster)
         self.folder: Path = self._runtime.root
-        self._saved_files = SavedFiles(self.folder) if bucket else None
+        self._saved_files = SavedFiles(self.folder, self._runtime.plane) if bucket else None
         self.summary = BatchSummary(settings.samples, pass_reward, settings.failed_reward)
         self.summary.skipped = tasks.skipped
         self.costs: dict[str, float] = {}
@@ -212,7 +212,7 @@ class BatchRun:
             rl = ResultCollector(
                 runtime, tasks, self._settings, self._errors.add, keep_going=True
             ).rl
-            engine = await runtime.open(rl, participants=[self._saved_files])
+            engine = await runtime.open(rl, logged=[self._saved_files])
             await runtime.launcher.start()
             await self._restore(engine)
             if has_new_results and self._saved_files.is_from_elsewhere():
@@ -245,10 +245,15 @@ class BatchRun:
         tasks = TaskLog(self._tasks, self.folder)
         self._misread = tasks.misread
         collector = ResultCollector(
-            self._runtime, tasks, self._settings, self._errors.add, keep_going=self._keep_going
+            self._runtime,
+            tasks,
+            self._settings,
+            self._errors.add,
+            keep_going=self._keep_going,
+            saved_files=self._saved_files,
         )
-        participants = [self._saved_files] if self._saved_files else []
-        engine = await self._runtime.open(collector.rl, participants=participants)
+        logged = [self._saved_files] if self._saved_files else []
+        engine = await self._runtime.open(collector.rl, logged=logged)
         self._settings.write(self.folder)
         await self._runtime.launcher.start()
         self._show(scan.describe())

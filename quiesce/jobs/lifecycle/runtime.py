@@ -34,6 +34,7 @@ from quiesce.jobs.lifecycle.checkpoint_state import CheckpointState, is_shared_s
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import DiskWarning
 from quiesce.jobs.lifecycle.gym import Hold, JobGym
+from quiesce.jobs.lifecycle.tail_upload import uploading_tail
 from quiesce.jobs.playing.controllers import JobController, JobControllerPart
 from quiesce.jobs.playing.ledger_log import QueueingBarrier
 from quiesce.jobs.reporting.key_digests import KeyDigests
@@ -147,12 +148,14 @@ class Runtime:
         rl: JobController,
         *,
         participants: Sequence[Participant] = (),
+        logged: Sequence[Participant] = (),
         anchor: Callable[[], Anchor] | None = None,
         kept_anchors: Callable[[], Sequence[int]] | None = None,
     ) -> JobEngine:
         """Build the job's engine, and lock its snapshot folder against a second trainer.
 
-        `participants` are extra components to save. `anchor` returns the trainer's latest
+        `participants` are extra components to save, and so are `logged`, which also log their
+        changes and so need no periodic saves. `anchor` returns the trainer's latest
         checkpoint, and `kept_anchors` the training steps whose snapshots must be retained.
         """
         states = {spec.state for spec in self.specs}
@@ -169,14 +172,13 @@ class Runtime:
         engine = JobEngine(
             self._config,
             self._store,
-            [*ours, *participants],
+            [*ours, *participants, *logged],
             barrier=self.barrier,
             anchor=anchor,
             kept_anchors=kept_anchors,
             gym=self._gym_part,
             rows=self._plane_part,
-            # Only snapshots reach a bucket.
-            logs_all_work=logs_all_work and type(self._store) is FolderStore,
+            logs_all_work=logs_all_work,
             saves_off_warning=_saves_off_warning(self._config),
         )
         self._stack.push_async_callback(engine.close)
@@ -211,7 +213,7 @@ class Runtime:
         for _ in range(FIRST_SAVE_TRIES):  # After those, the timer keeps trying.
             if not isinstance(await engine.save_in_turn(), Aborted):
                 break
-        async with rl.log.running():
+        async with rl.log.running(), uploading_tail(self._store, self.plane, rl):
             yield
 
     async def forecast(self) -> Facts:
