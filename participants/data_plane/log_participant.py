@@ -35,7 +35,7 @@ from quiesce.participants.data_plane.participant import (
     PARTITIONS,
     DataPlanePart,
     Listing,
-    incomplete_rollouts,
+    check_training_rows,
     snapshot_id,
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Tag
@@ -132,7 +132,7 @@ class LogPart(DataPlanePart):
         changed = {partition: dict.fromkeys(keys) for partition, keys in self._changed.items()}
 
         async def write() -> Facts:
-            incomplete_rollouts(attempt, {}, index[TRAIN], index[CAPTURE])
+            check_training_rows(attempt, index[TRAIN])
             async with attempt.part() as part:
                 writer = cast("FolderPart", part)
                 await attempt.in_thread(partial(self._write_log, writer, index, changed, segments))

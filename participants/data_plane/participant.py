@@ -492,6 +492,13 @@ def named_rows(attempt: Attempt) -> Mapping[str, Sequence[str]]:
     return named
 
 
+def check_training_rows(attempt: Attempt, train: Mapping[str, object]) -> None:
+    """Raise `Refused` if a finished rollout lacks its training row."""
+    needed = attempt.facts.get("controller", {}).get("_train", ())
+    if lost := list(filterfalse(train.__contains__, needed)):
+        raise row_missing(TRAIN, lost[0], "the ledger")
+
+
 def incomplete_rollouts(
     attempt: Attempt,
     named: Mapping[str, Sequence[str]],
@@ -503,9 +510,8 @@ def incomplete_rollouts(
     Raises:
         Refused: A finished rollout lacks its training row.
     """
+    check_training_rows(attempt, train)
     ledger = attempt.facts.get("controller", {})
-    if lost := list(filterfalse(train.__contains__, ledger.get("_train", ()))):
-        raise row_missing(TRAIN, lost[0], "the ledger")
     if all(map(capture.__contains__, chain.from_iterable(named.values()))):
         return {}
     sealed = frozenset(ledger.get("_settled", ()))

@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import threading
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -68,7 +67,6 @@ class BucketRoot(Root):
         self._newest_tail: tuple[str, LogPosition | None] = "", None  # a cache, with its snapshot
         self._listed: set[str] = set()  # data objects
         self._sweeps_until_listing = 0
-        self._downloading = threading.Lock()
         self._closed = False
 
     @property
@@ -431,18 +429,6 @@ class BucketRoot(Root):
             sources = " or ".join(extent.name for extent in extents)
             why = f"not what the manifest says, in {self.bucket.name}/{sources}"
             raise SnapshotRejected(manifest.id, entry.path, why)
-
-    def download_missing(self, snapshot: str, files: Sequence[FileEntry] | None) -> None:
-        """Download those of these files, by default all, that a snapshot's local copy lacks."""
-        with self._downloading:
-            manifest, copy = self.manifest(snapshot), self.path / snapshot
-            wanted = manifest.files if files is None else files
-            if missing := [entry for entry in wanted if not durable.exists(copy / entry.path)]:
-                with self._scratch(manifest.fence) as folder:
-                    self._fetch_all(folder.name, manifest, missing)
-                    for entry in missing:  # This fails if the snapshot was pruned meanwhile.
-                        source, target = f"{folder.name}/{entry.path}", f"{snapshot}/{entry.path}"
-                        tree.move_within(self.path, source, target, existing_levels=1)
 
     # -- the log's tail (F9.12) ----------------------------------------------------------------
 

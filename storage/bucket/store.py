@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import errno
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from obstore.store import ObjectStore
 
-from quiesce.fsm.ports.store import Draft, Fence, FileEntry, SavedSnapshot
-from quiesce.storage.bucket.direct import BucketAddress, RemoteFiles
+from quiesce.fsm.ports.store import Draft, Fence, SavedSnapshot
 from quiesce.storage.bucket.log_uploader import LogUploader
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.bucket.root import BucketRoot, commit_name
@@ -110,7 +109,6 @@ class BucketStore(FolderStore):
     """
 
     _root: BucketRoot
-    remote_files: RemoteFiles | None = None  # A job on a cluster sets this.
     upload_archive: Callable[[], None] | None = None  # A job sets this. It blocks (F9.11).
 
     def __init__(
@@ -157,8 +155,6 @@ class BucketStore(FolderStore):
     async def _upload(self, draft: FolderDraft) -> None:
         upload = await to_daemon(Upload, self._root.bucket, self._root.uploaded, draft)
         try:
-            if self.remote_files is not None:
-                await self.remote_files.upload(draft.name, upload.tails, upload.done_by_nodes)
             layout = await self._executor.run_concurrently("upload", upload.run)
             self._root.layouts[upload.layout_name] = layout
         finally:
@@ -167,17 +163,6 @@ class BucketStore(FolderStore):
     # A job calls this for the log that it writes, after it has set `upload_archive`.
     def log_uploader(self, row_log: LogWriter) -> LogUploader:
         return LogUploader(self._root, row_log, self.upload_archive)
-
-    # These two serve a job on a cluster, whose nodes upload large files themselves.
-    async def address_for_nodes(self) -> BucketAddress:
-        identity = await self._run(durable.read_file, self.root / "root.json", LIMIT_BYTES)
-        return BucketAddress(self._place, identity)
-
-    async def download_missing(
-        self, snapshot: str | None = None, files: Sequence[FileEntry] | None = None
-    ) -> None:
-        if snapshot := snapshot or self._parent:
-            await to_daemon(self._root.download_missing, snapshot, files)  # Saves need not wait.
 
     def _take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
         """Continue another process's restore, downloading its snapshot if it is not here."""

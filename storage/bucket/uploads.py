@@ -110,7 +110,6 @@ class Upload:
 
     Attributes:
         tails: What the bucket lacks, by the name that it gets as an object of its own.
-        done_by_nodes: The names in `tails` that other nodes have uploaded.
     """
 
     def __init__(self, bucket: Bucket, uploaded: Uploaded, draft: FolderDraft) -> None:
@@ -123,7 +122,6 @@ class Upload:
         self._objects: dict[str, int] = {}
         self.layout_name = layout_name(draft.fence, draft.files)
         self.tails: dict[str, Tail] = {}
-        self.done_by_nodes: set[str] = set()
         for file, pieces in self._reused.items():
             tail = _tail_after(pieces, file)
             if not tail.size_bytes:
@@ -134,10 +132,8 @@ class Upload:
                 self.tails[name] = tail
 
     def run(self) -> Layout:
-        """Upload what no other node has, and then the layout. Raises OSError."""
-        self._note_nodes()
-        local = [tail for name, tail in self.tails.items() if name not in self.done_by_nodes]
-        objects = self._packed(map(self._checked, local))
+        """Upload what the bucket lacks, and then the layout. Raises OSError."""
+        objects = self._packed(map(self._checked, self.tails.values()))
         run_parallel([partial(self._put, name, tails) for name, tails in objects.items()])
         layout = {sha: [piece.extent for piece in of] for sha, of in self._complete.items()}
         data = encode_layout(layout)
@@ -152,7 +148,6 @@ class Upload:
 
         An upload that ends later is not counted, because a sweep may delete its object.
         """
-        self._note_nodes()
         uploaded = self._uploaded
         uploaded.pieces = {
             file.path: self._complete.get(file.sha256, uploaded.pieces.get(file.path, ()))
@@ -204,10 +199,6 @@ class Upload:
             for chunk in self._uploaded.reader.chunks(self._draft.name, tail):
                 self._draft.raise_if_failed()
                 yield chunk
-
-    def _note_nodes(self) -> None:
-        for name in self.done_by_nodes:
-            self._note(name, [self.tails[name]])
 
     def _note(self, name: str, tails: Sequence[Tail]) -> None:
         """Record that the object `name` exists, and consists of these tails."""

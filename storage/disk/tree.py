@@ -99,17 +99,12 @@ def files_below(path: Path, opened_fd: int | None = None, *, strict: bool = True
     return {file.relative_to(path).as_posix(): size_bytes for file, size_bytes in found}
 
 
-def move_within(folder: Path, source: str, target: str, existing_levels: int = 0) -> None:
-    """Rename a file below `folder` without following symlinks, creating the target's parents.
-
-    The first `existing_levels` of those parents are not created.
-    """
+def move_within(folder: Path, source: str, target: str) -> None:
+    """Rename a file below `folder` without following symlinks, creating the target's parents."""
     old, new = Path(folder.name, source), Path(folder.name, target)
     with (
         durable.closing(durable.open_below(folder.parent, old.parent.parts)) as old_fd,
-        durable.closing(
-            durable.open_below(folder.parent, new.parent.parts, make_from=1 + existing_levels)
-        ) as new_fd,
+        durable.closing(durable.open_below(folder.parent, new.parent.parts, make_from=1)) as new_fd,
         durable.error_context("move", folder / source),
     ):
         os.rename(old.name, new.name, src_dir_fd=old_fd, dst_dir_fd=new_fd)

@@ -105,7 +105,7 @@ def simulated(test: Callable[[], Coroutine[Any, Any, None]], small_bytes: int = 
     try:
         with (
             mock.patch.object(scenarios, "RESULTS", results),
-            mock.patch("quiesce.storage.folder.store.SMALL_BYTES", small_bytes),
+            mock.patch("quiesce.storage.folder.draft.SMALL_BYTES", small_bytes),
         ):
             run(test(), seed=1)
     finally:

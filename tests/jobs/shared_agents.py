@@ -4,6 +4,7 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
+from quiesce import Participant
 from tests.jobs import agents
 
 TICKETS = "http://localhost:7"
@@ -41,3 +42,12 @@ async def take_tickets(task, *, model):
         if turn in task["takes"]:
             tickets.append((await agents.client.post(f"{TICKETS}/take")).json())
     return {"reward": 1.0, "tickets": tickets}
+
+
+class Paused(Participant):
+    """Its hook says that rollouts may change it."""
+
+    name = "paused"
+
+    async def prepare(self, attempt):
+        pass

@@ -1,7 +1,6 @@
 """Helpers shared by the tests of jobs and runs."""
 
 import contextlib
-import json
 import os
 import subprocess
 import sys
@@ -49,16 +48,6 @@ def saved_turns(folder):
     with contextlib.suppress(ValueError):
         return [history.turns for history in read(folder) if not history.finished]
     return []
-
-
-def turns_saved_at_rest(root):
-    """Return the captured turns of the newest snapshot, if a later save found nothing new."""
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        *_, saved, last = map(json.loads, (root / "attempts.jsonl").read_text().splitlines())
-        if last["reason"] == "nothing_changed":
-            manifest = json.loads((root / saved["snapshot"] / "manifest.json").read_text())
-            return manifest["facts"]["data_plane"]["capture_rows"]
-    return None
 
 
 def processes():

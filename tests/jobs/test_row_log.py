@@ -26,7 +26,6 @@ from tests.jobs.support import (
     options,
     python,
     tasks_of,
-    turns_saved_at_rest,
 )
 
 
@@ -96,7 +95,7 @@ async def test_a_disk_that_stays_full_stops_the_job(model, tmp_path, monkeypatch
     with pytest.raises(TooManyFailures, match="is full"):
         async with Job(tmp_path, **options(model.url, group_size=1, config=config)) as job:
             playing = asyncio.create_task(job.play(1, tasks_of(1, 1)))
-            await until(lambda: model.held and turns_saved_at_rest(tmp_path) == 0)
+            await until(lambda: model.held)
             pids = {name: pid for pid, name in descendants(os.getpid()).items()}
             resource.prlimit(pids["policy/0"], resource.RLIMIT_FSIZE, (0, 0))
             model.release()

@@ -9,7 +9,7 @@ import pytest
 from attrs import evolve
 
 from quiesce import Job, TerminalAgent
-from quiesce.jobs.sandboxes import saves_only_files
+from quiesce.jobs.sandboxes import saves_memory
 from quiesce.rollouts import read
 from tests.features.agents import TURNS, program
 from tests.jobs import terminal_agents
@@ -101,13 +101,8 @@ async def test_a_program_repeats_no_command_and_no_reply(model, tmp_path, victim
     assert [model.calls["task", turn] for turn in range(3)] == [1, 1, 1]
 
 
-class ServiceSandbox:
-    """Stands for a sandbox whose states may be stored elsewhere."""
-
-
 @pytest.mark.parametrize(
-    ("sandbox", "has_log"),
-    [(None, True), ("docker", True), ("gvisor", False), (ServiceSandbox(), False)],
+    ("sandbox", "has_memory"), [(None, False), ("docker", False), ("gvisor", True)]
 )
-def test_only_sandboxes_of_plain_files_are_logged(sandbox, has_log):
-    assert saves_only_files(sandbox) == has_log
+def test_only_sandboxes_that_save_memory_need_periodic_saves(sandbox, has_memory):
+    assert saves_memory(sandbox) == has_memory

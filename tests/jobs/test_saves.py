@@ -12,9 +12,7 @@ from quiesce import Job, Participant, Saved, Skipped, SkipReason, Tool
 from quiesce.cli import main
 from quiesce.storage.memory.store import MemoryStore
 from tests.jobs import agents
-from tests.jobs.model import until
-from tests.jobs.support import descendants, options
-from tests.jobs.test_write_ahead import (
+from tests.jobs.crashing import (
     RESULTS,
     continued,
     crash,
@@ -23,6 +21,8 @@ from tests.jobs.test_write_ahead import (
     playing,
     results,
 )
+from tests.jobs.model import until
+from tests.jobs.support import descendants, options
 
 LOGGED = Skipped(SkipReason.LOGGED)
 OFTEN = {"config": {"max_backoff_s": 0.05}}  # The interval stays "auto".

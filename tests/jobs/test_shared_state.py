@@ -8,8 +8,9 @@ import quiesce
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.rollouts import read
 from tests.jobs import agents, shared_agents
+from tests.jobs.crashing import RESULTS, TASKS, continued, crash, job_in, playing, results
 from tests.jobs.model import until
-from tests.jobs.test_write_ahead import RESULTS, TASKS, continued, crash, job_in, playing, results
+from tests.jobs.shared_agents import Paused
 
 # All take their first turn before the snapshot, and are in their fourth at the crash, or finished.
 TICKET_TASKS = [
@@ -78,13 +79,6 @@ async def test_all_rollouts_go_back_if_a_judge_may_have_passed_it_on(model, tmp_
     assert ("finishes with one", 2) in model.repeated
 
 
-class Paused(quiesce.Participant):
-    name = "paused"
-
-    async def prepare(self, attempt):
-        pass
-
-
 class Called(quiesce.Participant):
     name = "called"
     called_by = frozenset({"gym"})
@@ -97,12 +91,12 @@ async def test_all_rollouts_return_to_the_snapshot_if_any_may_have_changed_it(
     more = {"agent_options": {"isolation": "shared"}}
     if callable(state):
         more = {"participants": [state()]}
-    async with job_in(tmp_path / "run", model, **more) as job:
-        async with playing(job, model, holds=lambda _, turn: turn >= 1):
-            await job.save()
-            model.holds = lambda _, turn: turn == 2
-            await until(lambda: [turn for _, turn in model.held.copy()] == [2] * 4)
-            folder = crash(tmp_path / "run")
+    job = job_in(tmp_path / "run", model, **more)
+    async with job, playing(job, model, holds=lambda _, turn: turn >= 1):
+        await job.save()
+        model.holds = lambda _, turn: turn == 2
+        await until(lambda: [turn for _, turn in model.held.copy()] == [2] * 4)
+        folder = crash(tmp_path / "run")
     (folder / "status.json").unlink(missing_ok=True)
     await until(lambda: not model.held)
     model.release()

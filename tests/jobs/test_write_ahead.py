@@ -8,7 +8,6 @@ import re
 import shutil
 import signal
 from functools import partial
-from pathlib import Path
 
 import httpx
 import pytest
@@ -23,49 +22,21 @@ from quiesce.servers.http.limits import CALL_BYTES
 from quiesce.storage.journal.journal import STEP
 from quiesce.storage.parts.shared_log import SEGMENT_BYTES
 from tests.jobs import agents, timed_agents
+from tests.jobs.crashing import (
+    IN_LAST_TURN,
+    RESULTS,
+    TASKS,
+    a_worker,
+    continued,
+    crash,
+    job_in,
+    logs_of,
+    playing,
+    results,
+)
 from tests.jobs.model import until
-from tests.jobs.support import WRITING_AHEAD, descendants, expected, options, tasks_of
-
-TASKS = tasks_of(1)
-RESULTS = [[expected(task, 0), expected(task, 1)] for task in TASKS]
-IN_LAST_TURN = {(f"{task['name']}/{n}", 2) for task in TASKS for n in (0, 1)}
-
-
-def job_in(folder, model, **more):
-    return quiesce.Job(folder, **options(model.url, **(WRITING_AHEAD | more)))
-
-
-def results(groups):
-    return [[rollout.result for rollout in group] for group in groups]
-
-
-@contextlib.asynccontextmanager
-async def playing(job, model, step=1, holds=lambda _, turn: turn == 2, held=4, *, tasks=TASKS):
-    """Play a step until the model holds its rollouts, and abandon it after the block."""
-    model.holds = holds
-    play = asyncio.create_task(job.play(step, tasks))
-    await until(lambda: len(model.held) == held)
-    try:
-        yield play
-    finally:
-        play.cancel()
-        await asyncio.wait([play])
-
-
-def crash(folder):
-    """Return a copy of the folder, as a kill would leave it now."""
-    return Path(shutil.copytree(folder, folder.with_name("crashed")))
-
-
-def a_worker():
-    return next(pid for pid, name in descendants(os.getpid()).items() if "agent" in name)
-
-
-async def continued(folder, model, step=1, tasks=TASKS, loaded_step=None, **more):
-    await until(lambda: not model.held)
-    model.release()
-    async with job_in(folder, model, step=loaded_step, **more) as job:
-        return await job.play(step, tasks)
+from tests.jobs.shared_agents import Paused
+from tests.jobs.support import descendants, tasks_of
 
 
 @pytest.mark.parametrize("has_codec", [False, True])
@@ -78,7 +49,8 @@ async def test_a_session_catches_up_with_its_logged_journal(model, tmp_path, has
         model.holds = lambda _, turn: turn == 2
         await until(lambda: model.held == IN_LAST_TURN)
         folder = crash(tmp_path / "run")
-    assert sum(log.read_bytes().count(b'"call":"call-2"') for log in logs_of(folder)) == 4
+    # The save has logged each of these calls while it was in flight, and then came its reply.
+    assert sum(log.read_bytes().count(b'"call":"call-2"') for log in logs_of(folder)) == 8
     groups = await continued(folder, model, tools=tools)
     assert results(groups) == RESULTS
     tokens = [bytes(one.row["token_ids"]).decode() for group in groups for one in group]
@@ -99,10 +71,6 @@ def puzzle_options(model, tmp_path, codec, draws=1, **more):
 async def until_sessions_are_logged(folder, revision=1):
     text = b'"lineage":0,"revision":%d,' % revision
     await until(lambda: sum(log.read_bytes().count(text) for log in logs_of(folder)) >= 4)
-
-
-def logs_of(folder):
-    return list(folder.glob(".rows/*/*.log"))
 
 
 @pytest.mark.sampled(3)
@@ -412,9 +380,8 @@ async def test_a_rebuild_that_changes_what_a_read_has_shown_goes_back_to_it(
     assert (tmp_path / "draws").read_text().count("drawn") == 8
 
 
-@pytest.mark.parametrize("has_log", [True, False])
 async def test_a_session_whose_rebuild_a_crash_has_interrupted_is_compared_again(
-    model, tmp_path, monkeypatch, has_log
+    model, tmp_path, monkeypatch
 ):
     hold = tmp_path / "hold"
     more = puzzle_options(model, tmp_path, "puzzle_codec")
@@ -425,8 +392,6 @@ async def test_a_session_whose_rebuild_a_crash_has_interrupted_is_compared_again
     monkeypatch.setattr(JobCoordinator, "recall_from_log", lambda *_: None)
     async with job_in(folder, model, **more):  # Its snapshot has journals, but no sessions.
         pass
-    if not has_log:
-        monkeypatch.setattr("quiesce.jobs.job.can_hold_log", lambda _: False)
     hold.touch()
     async with job_in(folder, model, **more) as job, playing(job, model, 1, lambda *_: False, 0):
         await until(lambda: (tmp_path / "draws").read_text().count("drawn") == 8)
@@ -511,26 +476,10 @@ def ends_large_line(log):
     return any(len(line) > CALL_BYTES for line in log.read_bytes().split(b"\n")[:-1])
 
 
-def wait_an_hour(auto, *_):
-    auto.interval_s = 3600
-
-
-@pytest.mark.parametrize(
-    "patch",
-    [
-        ("quiesce.jobs.lifecycle.engine.RARE_SAVE_S", 3600),
-        ("quiesce.fsm.running.timing.AutoInterval.update", wait_an_hour),
-    ],
-    ids=["saves are rare", "saves are slow"],
-)
-async def test_a_tail_that_outgrows_its_snapshot_brings_the_next_one(
-    model, tmp_path, monkeypatch, patch
-):
-    monkeypatch.setattr(*patch)
+async def test_a_tail_that_outgrows_its_snapshot_brings_the_next_one(model, tmp_path):
     tasks = [{"name": "long", "size_bytes": 0}, *tasks_of(1, 6, size_bytes=SEGMENT_BYTES // 4)]
     async with job_that_logs_much(tmp_path, model, config={"max_backoff_s": 3600}) as job:
         await job.play(1, tasks[:1])
-        await until(lambda: job.engine.status()["interval_s"] == 3600)
         outcomes = []
         job.engine.listen(outcomes.append)
         async with playing(job, model, 2, lambda prompt, _: prompt == "long", 1, tasks=tasks):

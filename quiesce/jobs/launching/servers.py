@@ -139,7 +139,7 @@ def queue_factory_of(plane: CaptureSink) -> Any:
     return sink_factory_of(getattr(plane, "queue", None))
 
 
-class ServerState(enum.Enum):
+class KeptState(enum.Enum):
     """When a server's state reaches the job's log (F14)."""
 
     LOGGED = enum.auto()  # with each call
@@ -171,7 +171,7 @@ class ServerSpec:
     environment: Mapping[str, str] = field(factory=dict, repr=False, hash=False)
     model_access: ModelAccess | DefaultClient | None = field(default=None, hash=False)
     masked_key: str | None = field(default=None, repr=False)
-    state: ServerState = ServerState.LOGGED
+    state: KeptState = KeptState.LOGGED
     uses_sandboxes: bool = False
     private_paths: tuple[Path, ...] = ()
 
@@ -297,7 +297,7 @@ def server_specs(
         )
         builder = dumps(resource, f"the tool {name}", imports_state=True)
         is_shared = tool.isolation == "shared" and tool.codec is not None
-        state = ServerState.SHARED if is_shared else ServerState.LOGGED
+        state = KeptState.SHARED if is_shared else KeptState.LOGGED
         for number in range(tool.replicas):
             specs.append(ServerSpec("resource", f"{name}/{number}", builder, state=state))
             urls[f"{name}/{number}"] = tool.url or f"http://{name}"
@@ -358,16 +358,16 @@ def server_specs(
     ]
 
 
-def _state_of(agent: Agent, agent_options: Mapping[str, Any]) -> ServerState:
+def _state_of(agent: Agent, agent_options: Mapping[str, Any]) -> KeptState:
     if agent_options.get("isolation") == "shared":
-        return ServerState.SHARED_BY_ALL
+        return KeptState.SHARED_BY_ALL
     if isinstance(agent, CommandAgent | TerminalAgent):
         from quiesce.jobs.sandboxes import saves_memory
 
         options = agent.options if isinstance(agent, CommandAgent) else {}
         if saves_memory(options.get("sandbox", agent.sandbox)):
-            return ServerState.MEMORY
-    return ServerState.LOGGED
+            return KeptState.MEMORY
+    return KeptState.LOGGED
 
 
 def model_urls(model: str | Sequence[str]) -> list[str]:

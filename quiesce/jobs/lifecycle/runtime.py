@@ -29,7 +29,7 @@ from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import Preempted
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.launching.local_launcher import LocalLauncher
-from quiesce.jobs.launching.servers import ServerSpec, ServerState
+from quiesce.jobs.launching.servers import KeptState, ServerSpec
 from quiesce.jobs.lifecycle.checkpoint_state import CheckpointState, is_shared_state
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import DiskWarning
@@ -160,13 +160,13 @@ class Runtime:
         """
         states = {spec.state for spec in self.specs}
         if any(map(is_shared_state, participants)):
-            states.add(ServerState.SHARED_BY_ALL)
-        self._plane_part.has_tail = ServerState.SHARED_BY_ALL not in states
+            states.add(KeptState.SHARED_BY_ALL)
+        self._plane_part.has_tail = KeptState.SHARED_BY_ALL not in states
         hold = Hold.RESPONSIVE if self._plane_part.is_copied_in_saves else Hold.NONE
-        if states & {ServerState.SHARED, ServerState.SHARED_BY_ALL}:
+        if states & {KeptState.SHARED, KeptState.SHARED_BY_ALL}:
             hold = Hold.ALL
         has_cache = any(not isinstance(each, CheckpointState) for each in participants)
-        logs_all_work = states == {ServerState.LOGGED} and hold is Hold.NONE and not has_cache
+        logs_all_work = states == {KeptState.LOGGED} and hold is Hold.NONE and not has_cache
         self._gym_part = JobGym(self.gym, self.plane, hold, rl.settings.checkpoint_step)
         ours = [self._gym_part, self._plane_part, JobControllerPart(rl)]
         engine = JobEngine(

@@ -71,7 +71,7 @@ async def save_failing_in(engine, place):
         assert not isinstance(await engine.save(), Saved)
 
 
-FAILURES = [(LogPart, "_unchecked"), (FolderPart, "finish"), (FolderDraft, "write_manifest")]
+FAILURES = [(LogPart, "_write_log"), (FolderPart, "finish"), (FolderDraft, "write_manifest")]
 saves = st.lists(st.tuples(changes, st.sampled_from([None, *FAILURES])), min_size=1, max_size=2)
 
 
@@ -110,19 +110,6 @@ async def test_a_save_has_the_changes_that_a_failed_one_had_seen(tmp_path, failu
         await engine.save()
     async with logged(tmp_path) as (plane, _):
         assert await plane.get_rows(CAPTURE, await plane.keys(CAPTURE)) == calls
-
-
-async def test_every_save_leaves_out_the_rollouts_that_lack_a_row(tmp_path):
-    async with logged(tmp_path) as (plane, engine):
-        [gym] = (each for each in engine.participants if isinstance(each, Histories))
-        for name in ("p0", "p1", "p2"):
-            await play(plane, calls := capture_rows(name, 2))
-            gym.named[name] = tuple(calls)
-        assert not (await engine.save()).left_out
-        await plane.clear(CAPTURE, gym.named["p0"][:1])
-        gym.named["p1"] += ("p1/never-stored",)
-        for _ in range(2):
-            assert (await engine.save()).left_out.keys() == {"p0", "p1"}
 
 
 @pytest.mark.parametrize("has_links", [True, False])
@@ -290,6 +277,7 @@ async def test_space_follows_the_live_rows_while_a_long_rollout_plays(tmp_path):
             await plane.put("short/call-1", {"text": key.ljust(50_000)})
             await plane.clear(CAPTURE, ["short/call-1"])
             saved = await engine.save()
+            plane.tail.release_before_cut()
         live_bytes = sum(line.place.size_bytes for line in plane.index.live.values())
         assert max(size_of_log(tmp_path), saved.size_bytes) < 2 * live_bytes + 120_000
         assert len(plane.index.segments) < 10

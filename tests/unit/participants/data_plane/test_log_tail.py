@@ -23,7 +23,7 @@ def journal(key):
 @pytest.fixture(params=[None, KEY], ids=["unsigned", "signed"])
 async def plane(tmp_path, request):
     """Every line fills a segment."""
-    plane = LogDataPlane(tmp_path, segment_bytes=64, writes_ahead=True, root_key=request.param)
+    plane = LogDataPlane(tmp_path, segment_bytes=64, root_key=request.param)
     yield plane
     await plane.close()
 
@@ -99,13 +99,6 @@ async def test_dead_segments_stay_until_a_later_snapshot_is_published(plane):
     assert read(plane, later) == ([], ["d"])
 
 
-async def test_a_job_that_does_not_write_ahead_indexes_no_journal(tmp_path):
-    plane = LogDataPlane(tmp_path)
-    await write(plane, journal("a"))
-    assert not plane.index.rows[JOURNAL]
-    await plane.close()
-
-
 FORGERS = {
     "no key": lambda _: b"",
     "another key": lambda name: key_of_log(b"another key", name),
@@ -116,7 +109,7 @@ FORGERS = {
 @pytest.mark.parametrize("forger", FORGERS)
 @pytest.mark.parametrize("segment_bytes", [64, 1 << 20])
 async def test_a_forged_line_is_never_indexed_and_ends_the_tail(tmp_path, forger, segment_bytes):
-    plane = LogDataPlane(tmp_path, segment_bytes, writes_ahead=True, root_key=KEY)
+    plane = LogDataPlane(tmp_path, segment_bytes, root_key=KEY)
     ours = plane.writer
     theirs = LogWriter(ours.folder, ours.name, segment_bytes, FORGERS[forger](ours.name))
     start = cut(plane, 1)

@@ -19,15 +19,11 @@ class Servers(Participant):
     name = "gym"
     drain_s = 0.0
     refuses = False
-    is_carried = False
 
     async def drain(self, attempt: Attempt) -> None:
         await asyncio.sleep(self.drain_s)
         if self.refuses:
             raise Refused("io_error", "the disk is full")
-
-    async def commit(self, attempt: Attempt) -> dict[str, object]:
-        return {"carried": {"agent/1": now_s()} if self.is_carried else {}}
 
 
 async def wait(engine: Engine) -> None:
@@ -85,7 +81,6 @@ def warnings_of(caplog, monkeypatch):
         (wait, {"drain_s": 1}, [WORK, "max_lost_share", "'drain'"]),
         (wait, {"drain_s": 250}, [WORK, "'drain'", "waiting for gym"]),
         (wait, {"refuses": True}, [WORK, "the disk is full"]),
-        (wait, {"is_carried": True}, ["agent/1"]),
         (hold_off, {}, [WORK, "resharding"]),
         (checkpoint, {}, [WORK, "checkpoint"]),
         (block, {}, [WORK, "100 s", "event loop"]),

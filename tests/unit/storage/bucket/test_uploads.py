@@ -6,7 +6,6 @@ import os
 import random
 import shutil
 from collections import Counter
-from types import SimpleNamespace
 
 import obstore
 import pytest
@@ -69,32 +68,15 @@ def size_of(objects, chosen):
     return sum(obstore.head(objects, name)["size"] for name in chosen)
 
 
-async def upload_large_files_from_a_node(store):
-    node = (await store.address_for_nodes()).open(store.root)
-
-    async def upload(draft, tails, done):
-        large = {name: tail for name, tail in tails.items() if tail.file.size_bytes >= 1000}
-        try:
-            node.upload(draft, large)
-        except OSError:
-            return  # The trainer uploads them instead.
-        done.update(large)
-
-    store.remote_files = SimpleNamespace(upload=upload)
-
-
-@pytest.mark.parametrize("from_node", [False, True])
-async def test_a_save_uploads_only_what_was_appended(tmp_path, sent, from_node):
+async def test_a_save_uploads_only_what_was_appended(tmp_path, sent):
     store = await started(objects := MemoryStore(), tmp_path / "one", keep_latest=1)
-    if from_node:
-        await upload_large_files_from_a_node(store)
     files = {f"{n}.log": os.urandom(100 if n else 2 << 20) for n in range(20)}
     await save(store, files)
     before = contents(objects)
     sent.clear()
     files = {name: data + b"12345" for name, data in files.items()}
     snapshot = await save(store, files)
-    assert sent == {"put": 3 + from_node, "list": 1, "get": 4, "delete": 2}
+    assert sent == {"put": 3, "list": 1, "get": 4, "delete": 2}
     assert size_of(objects, contents(objects) - before) == 20 * 5
     assert downloaded(objects, tmp_path, snapshot) == files
     await store.close()
@@ -122,16 +104,13 @@ async def test_a_pack_that_is_mostly_unused_is_replaced(tmp_path):
     await store.close()
 
 
-@pytest.mark.parametrize("from_node", [False, True])
-async def test_any_series_of_changes_can_be_restored(tmp_path, monkeypatch, from_node):
+async def test_any_series_of_changes_can_be_restored(tmp_path, monkeypatch):
     monkeypatch.setattr("quiesce.storage.bucket.root.LIST_EVERY", 5)
     small = {"MERGE_EVERY": 3, "LARGE_BYTES": 1000, "PACK_BYTES": 1500, "SLACK_BYTES": 100}
     for name, value in small.items():
         monkeypatch.setattr(uploads, name, value)
     store = await started(objects := MemoryStore(), tmp_path / "one")
-    if from_node:
-        await upload_large_files_from_a_node(store)
-    chance = random.Random(from_node)
+    chance = random.Random(0)
     files = dict.fromkeys(["a.log", "b.log", "c.log", "d", "e"], b"")
     previous = await save(store, files), dict(files)
     for _ in range(60):
@@ -152,10 +131,17 @@ async def test_any_series_of_changes_can_be_restored(tmp_path, monkeypatch, from
     await store.close()
 
 
-async def test_pruning_during_an_upload_spares_what_it_reuses(tmp_path):
+async def test_pruning_during_an_upload_spares_what_it_reuses(tmp_path, monkeypatch):
     store = await started(objects := MemoryStore(), tmp_path / "one")
     await store.discard(await sealed(store, {"a.log": b"1"}))
-    store.remote_files = SimpleNamespace(upload=lambda *_: store.prune())
+    run = store._executor.run_concurrently
+
+    async def prune_first(name, function):
+        if name == "upload":
+            await store.prune()
+        return await run(name, function)
+
+    monkeypatch.setattr(store._executor, "run_concurrently", prune_first)
     snapshot = await save(store, {"a.log": b"12"})
     assert downloaded(objects, tmp_path, snapshot) == {"a.log": b"12"}
     await store.close()

@@ -257,8 +257,7 @@ async def test_an_unregistered_file_fails_the_seal(tmp_path: Path) -> None:
 async def test_publishing_writes_and_fsyncs_in_a_crash_safe_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The order is files, manifest, directories, rename, parent. The seal fsyncs the directories
-    that it does not know their writers to have fsynced (F1)."""
+    """The order is files, manifest, directories, rename, parent (F1)."""
     seen: list[str] = []
 
     def fsync(fd: int) -> None:
@@ -271,10 +270,9 @@ async def test_publishing_writes_and_fsyncs_in_a_crash_safe_order(
     await store.publish(draft)
     await store.close()
     tail = [step.replace(draft.name, "tmp") for step in seen[seen.index("<manifest_written>") :]]
-    directories = ["tmp", "tmp/gym", "tmp/gym/agent", "tmp/gym/agent/agent0"]
-    assert seen.count(f"{draft.name}/tq") == 1
-    assert sorted(tail[1:5]) == directories
-    assert [tail[0], *tail[5:]] == [
+    directories = ["tmp", "tmp/gym", "tmp/gym/agent", "tmp/gym/agent/agent0", "tmp/tq"]
+    assert sorted(tail[1:6]) == directories
+    assert [tail[0], *tail[6:]] == [
         "<manifest_written>",
         "<sealed>",
         "<renamed>",

@@ -4,18 +4,12 @@ import asyncio
 
 import httpx
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client import actor, fan_out
-from quiesce.participants.gym.client.policy_index import PolicyIndex
-from quiesce.participants.gym.protocol import placement, wire
-from tests.gym_support import commit, continuation, drain, five_servers, prepare, relays_to, release
+from tests.gym_support import drain, five_servers, prepare, relays_to, release
 from tests.scripted_gym import TOKEN
 
 LONG_S = 600.0
-POLICIES = [f"policy/{number}" for number in range(5)]
 
 
 async def test_the_trainer_reaches_a_thousand_nodes_with_ten_calls():
@@ -58,10 +52,9 @@ async def test_servers_behind_a_failed_relay_are_called_directly(fault, monkeypa
     coordinator = actor.GymCoordinator(gym.servers, TOKEN, transport=transport, fan_out=relays)
     assert len(await coordinator.prepare_checkpoint(prepare(LONG_S))) == 5
     assert len(await coordinator.drain(drain(LONG_S))) == 5
-    assert len(await coordinator.commit_checkpoint(commit(LONG_S))) == 5
     await coordinator.resume_checkpoint(release(LONG_S))
     assert len(await coordinator.last_waits()) == 5
-    expected = set() if fault == "none" else {"prepare", "drain", "commit", "resume"}
+    expected = set() if fault == "none" else {"prepare", "drain", "resume"}
     assert {*direct} - {"capabilities"} == expected
 
 
@@ -77,26 +70,3 @@ async def test_a_stuck_relay_delays_only_one_wave(monkeypatch):
     for _ in range(2):
         assert await tree.post("/", {}, {"a": b""}, 0.01) == {}
     assert called == ["a"]
-
-
-async def test_a_write_that_failed_behind_a_relay_is_not_repeated(monkeypatch):
-    monkeypatch.setattr(actor, "RELAY_WAIT_S", LONG_S)
-    gym, error = five_servers(), {"error": {"code": wire.IO_ERROR}}
-    relays = relays_to(gym.servers, httpx.MockTransport(lambda _: httpx.Response(500, json=error)))
-    coordinator = actor.GymCoordinator(gym.servers, TOKEN, transport=gym, fan_out=relays)
-    with pytest.raises(Refused) as refused:
-        await coordinator.commit_checkpoint(commit(LONG_S))
-    assert refused.value.code == wire.IO_ERROR
-
-
-@given(st.lists(st.sets(st.sampled_from(POLICIES), max_size=4), max_size=3))
-def test_a_policy_server_is_sent_every_rollout_that_may_have_called_it(losses):
-    index, names = PolicyIndex(POLICIES, by_home=True), [f"p{number}" for number in range(30)]
-    were_lost, told = set(), set()
-    for lost in [set(), *losses]:
-        were_lost |= lost
-        index.update(map(continuation, names), were_lost)
-        for policy in POLICIES:
-            told |= {(it.rollout_id, policy) for it in index.attach(policy, commit()).continuations}
-        called = {(name, placement.home(name, {*POLICIES} - lost)) for name in names}
-        assert told >= called if were_lost else told == called

@@ -9,7 +9,6 @@ from quiesce.participants.gym.protocol.wire import Report, WireReport
     ("fields", "counts"),
     [
         ({}, {}),
-        ({"is_unchanged": True}, {"unchanged": 1}),
         ({"can_capture": True}, {"captures": 1}),
         ({"has_ledger": True}, {"ledgers": 1}),
         ({"has_ledger": False}, {"ledgers": 0}),

@@ -41,7 +41,6 @@ def test_a_jobs_arguments_reach_the_settings_of_its_servers(tmp_path):
     assert not settings["agent/0"].waits_for_tools
     assert settings["agent/0"].unsaved_tools == {"search"}
     assert settings["search/0"].agents_rerun
-    assert all(one.saves_often for one in settings.values())
 
 
 @needs_bubblewrap

@@ -55,7 +55,7 @@ class Sandbox:
 async def sandbox(tmp_path, monkeypatch):
     monkeypatch.setattr(save_point_log, "PACK_BYTES", 3 * FILE_BYTES)
     monkeypatch.setattr(save_point_log, "SLACK_BYTES", 0)
-    plane = LogDataPlane(tmp_path, writes_ahead=True)
+    plane = LogDataPlane(tmp_path)
     yield Sandbox(plane)
     await plane.close()
 

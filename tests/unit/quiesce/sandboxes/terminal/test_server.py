@@ -43,7 +43,7 @@ async def test_a_rollout_behind_its_save_point_continues_from_the_archive(tmp_pa
     await server.aclose()
 
 
-async def test_a_commit_does_not_wait_for_a_save_point_that_hangs(tmp_path):
+async def test_a_save_does_not_wait_for_a_save_point_that_hangs(tmp_path):
     server = TerminalServer(
         TerminalSettings(name="terminal", sandbox=mock.AsyncMock(), root=tmp_path, token="t" * 32)
     )
@@ -51,7 +51,8 @@ async def test_a_commit_does_not_wait_for_a_save_point_that_hangs(tmp_path):
     terminal = server._terminal_of(CallingRun("p0_g0", wire.RunId(0, 0), 0))
     terminal.session, server.gate = mock.AsyncMock(save=lambda **_: ends.wait()), mock.AsyncMock()
     terminal.session.log.point = None
-    await server._commit(message := mock.Mock(fence=server.gate.fence, timeout_s=0.01))
-    server.gate.commit.assert_awaited_once_with(message)
+    terminal.session.saved = None
+    await server.sync_log(mock.Mock(timeout_s=0.01))
+    assert not ends.is_set()
     ends.set()
     await server.aclose()

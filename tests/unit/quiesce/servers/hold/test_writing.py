@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import math
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -36,12 +34,9 @@ from tests.gym_world import (
 ROLLOUTS = [f"p{number}_g0" for number in range(6)]
 
 
-def carrying_servers(root: Path) -> GymHarness:
-    """Return servers that carry even the smallest part from snapshot to snapshot."""
-    job = GymHarness(root)
-    for server in job.servers.values():
-        server.gate._writer._small_bytes = 0
-    return job
+@pytest.fixture(autouse=True)
+def _share_small_records(monkeypatch):
+    monkeypatch.setattr(writing, "SMALL_BYTES", 0)
 
 
 async def play_until(job: GymHarness, calls: int) -> None:
@@ -90,7 +85,7 @@ async def test_each_of_several_snapshots_continues_where_it_was_taken(
         monkeypatch.setattr(offload, "LONG_BYTES", 0)
         monkeypatch.setattr(offload, "LONG_LISTS", 0)
         monkeypatch.setattr(writing, "BATCH_BYTES", 1)
-    job = carrying_servers(tmp_path)
+    job = GymHarness(tmp_path)
     job.upstream.open.clear()
     runs = [job.start(name) for name in ROLLOUTS]
     snapshots = []
@@ -110,7 +105,7 @@ async def test_each_of_several_snapshots_continues_where_it_was_taken(
 async def test_the_pause_does_not_rewrite_records_unchanged_since_the_precopy(
     tmp_path, monkeypatch
 ):
-    job = carrying_servers(tmp_path)
+    job = GymHarness(tmp_path)
     job.upstream.open.clear()
     for name in ROLLOUTS:
         job.start(name)
@@ -131,7 +126,7 @@ async def test_the_pause_does_not_rewrite_records_unchanged_since_the_precopy(
 
 
 async def test_a_server_whose_precopy_fails_can_still_save(tmp_path, monkeypatch):
-    job = carrying_servers(tmp_path / "missing")
+    job = GymHarness(tmp_path / "missing")
     job.upstream.open.clear()
     job.start(ROLLOUTS[0])
     await until(lambda: job.upstream.asked)
@@ -147,7 +142,7 @@ async def test_lines_that_the_precopy_failed_to_write_are_written_by_the_save(
 ):
     """The disk write fails while the next lines are being serialized."""
     monkeypatch.setattr(writing, "BATCH_BYTES", 1)
-    job = carrying_servers(tmp_path)
+    job = GymHarness(tmp_path)
     job.upstream.open.clear()
     for name in ROLLOUTS:
         job.start(name)
@@ -186,36 +181,6 @@ class Part:
 
 async def test_a_rollout_that_is_removed_during_the_precopy_is_not_written(tmp_path):
     """The precopy may still be running when the server refreshes its rollouts for the snapshot."""
-    writer = Writer(tmp_path, "gym/agent/a0", Part(), small_bytes=0)
+    writer = Writer(tmp_path, "gym/agent/a0", Part())
     await writer.precopy(wire.Precopy(fence=fence(0), **TIMED))
     assert writer._log._collections["turns"]._at.keys() == {"a"}
-
-
-async def test_a_comparison_of_exports_ends_when_its_caller_stops_waiting(tmp_path):
-    exported = []
-    versions = TrackedDict[int]()
-    for name in ROLLOUTS:
-        versions.put(name, 1)
-
-    def line(name):
-        exported.append(name)
-        return 1, b"{}\n"
-
-    export = PartExport({"sessions": KeyedRecords(versions, line, may_drift=True)}, wire.Report(""))
-    writer = Writer(tmp_path, "gym/resource/tools", Part(), small_bytes=0)
-    (tmp_path / folder_of(fence(1))).mkdir()
-    await writer.commit(commit(fence(1)), export, threading.Event())
-    assert not writer.may_have_drifted(export, timeout_s=math.inf)
-    exported.clear()
-    assert writer.may_have_drifted(export, timeout_s=0)
-    assert len(exported) == 1
-
-
-async def test_no_save_is_skipped_after_a_precopy_that_no_commit_has_followed(tmp_path):
-    job = carrying_servers(tmp_path)
-    await save(job, 1)
-    gate = job.servers["resource"].gate
-    status = wire.Control(fence=fence(1), **TIMED)
-    assert (await gate.report_status(status)).is_unchanged
-    await precopy(job)
-    assert not (await gate.report_status(status)).is_unchanged
