@@ -140,32 +140,14 @@ def test_the_job_is_restored_after_a_server_is_killed(
 
 
 @pytest.mark.tries("process stopped")
-@pytest.mark.sampled(1)
-@pytest.mark.parametrize("place", BEFORE_THE_COMMIT)
-@pytest.mark.parametrize("server", ["agent", "tools"])
-def test_a_server_stopped_before_the_commit_has_its_part_carried(
-    jobs: Jobs, server: str, place: str, tried: Tried
-) -> None:
-    """The snapshot is restored, although the server finds old messages when it wakes up (L17)."""
-    job = jobs()
-    job.stops(server, place)
-    tried()
-    job.carries(server)
-    job.kill("trainer")
-    job.processes.send(server, signal.SIGCONT)
-    job.restores()
-    job.finish()
-
-
-@pytest.mark.tries("process stopped")
 def test_a_process_stopped_until_the_leases_expire_aborts_the_save(
     jobs: Jobs, sample: Sample, tried: Tried
 ) -> None:
     """The save is aborted, even if the stopped process wakes up and finds that save's messages
     still queued. If the trainer never comes back, all servers resume (H3)."""
     job = jobs(**SHORT)
-    asked = [(server, "commit.asked") for server in SERVERS]
-    asked += [("policy", place) for place in BEFORE_THE_COMMIT]
+    places = *BEFORE_THE_COMMIT, "commit.asked"
+    asked = [(server, place) for server in SERVERS for place in places]
     for server, place in sample(asked, 1):
         job.stops(server, place)
         tried()

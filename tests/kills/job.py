@@ -119,17 +119,6 @@ class SubprocessJob:
 
         self.until(aborted, "the attempt was aborted")
 
-    def carries(self, name: str) -> None:
-        """Wait for a snapshot that carries the part of a stopped server."""
-
-        def carried() -> bool:
-            since = self.outcomes()[self._before_stop :]
-            assert "aborted" not in since
-            assert len(since) < MANY, f"no snapshot carries {name}: {since}"
-            return any(name in one.get("carried", ()) for one in self.history[self._before_stop :])
-
-        self.until(carried, f"{name} was carried")
-
     def saves(self) -> None:
         """Wait for a snapshot from a save that begins after this call."""
         known = len(self.outcomes()) + 1  # Skip the save that may already be in flight.

@@ -37,7 +37,9 @@ from tests.unit.participants.data_plane.support import Histories, changes, conte
 async def logged(root, segment_bytes=3000, store=None):
     plane = LogDataPlane(root, segment_bytes)
     store = store or FolderStore(root)
-    engine = Engine(Config(), store, [Histories(), LogPart(plane), KeepsEverything()])
+    rows = LogPart(plane)
+    rows.has_tail = False
+    engine = Engine(Config(), store, [Histories(), rows, KeepsEverything()])
     try:
         await engine.restore(if_none="start")
         yield plane, engine

@@ -51,7 +51,7 @@ async def test_a_save_does_not_wait_for_a_save_point_that_hangs(tmp_path):
     terminal = server._terminal_of(CallingRun("p0_g0", wire.RunId(0, 0), 0))
     terminal.session, server.gate = mock.AsyncMock(save=lambda **_: ends.wait()), mock.AsyncMock()
     terminal.session.log.point = None
-    terminal.session.saved = None
+    terminal.is_verified = True
     await server.sync_log(mock.Mock(timeout_s=0.01))
     assert not ends.is_set()
     ends.set()
