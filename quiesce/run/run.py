@@ -332,6 +332,8 @@ class BatchRun:
             await collector.collect(results, self._concurrency)
             await scanned
             showing.cancel()
+        if self._saved_files is None:  # A bucket's snapshots also hold the results.
+            await _release_log(engine)
 
     @contextlib.contextmanager
     def _write_summary_on_exit(self, collector: ResultCollector) -> Iterator[None]:
@@ -397,6 +399,18 @@ class BatchRun:
         )
         if behind:
             log.info("%d more go back to their sandbox's last save point, or to its start.", behind)
+
+
+async def _release_log(engine: Engine) -> None:
+    """Delete the earlier snapshots of a run that has ended, which are all that links its log.
+
+    Their rollouts are durable in the results and the archive, and the last snapshot has none.
+    """
+    try:
+        async with asyncio.timeout(engine.config.seal_timeout_s):
+            await engine.store.prune(keep_latest=1)
+    except (OSError, SnapshotRejected) as error:
+        log.warning("Could not delete the earlier snapshots (%r). The results are complete.", error)
 
 
 def _store_of(folder: str, bucket: str | None) -> FolderStore:

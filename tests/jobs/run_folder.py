@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 
 from tests.jobs import agents
+from tests.jobs.model import wait_until
 from tests.jobs.support import expected, finish, python
 
 SHELL = ("--agent", "tests.jobs.drilled_agents:shell")
@@ -40,6 +43,16 @@ class Folder:
     def run(self, *more, **options):
         with self.start(*more, **options) as process:
             return finish(process)
+
+    def kill_at_turn(self, number, *more, **options):
+        """Start the run, and send it SIGKILL once a rollout waits for the reply of that turn."""
+        self.model.holds = lambda prompt, turn: turn == number
+        with self.start(*more, **options) as process:
+            wait_until(lambda: self.model.held or process.poll() is not None)
+            os.killpg(process.pid, signal.SIGKILL)
+            assert finish(process)[0] == -signal.SIGKILL
+        wait_until(lambda: not self.model.held)
+        self.model.release()
 
     def quiesce(self, *line):
         with python("-m", "quiesce", *line, cwd=self.path) as process:
