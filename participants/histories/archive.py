@@ -17,7 +17,7 @@ from pathlib import Path
 
 from attrs import define
 
-from quiesce.participants.histories.archive_format import encode_line, pieces_to_store
+from quiesce.participants.histories.archive_format import PlainLine, encode_line, pieces_to_store
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.logged_blobs import LoggedBlobs
 from quiesce.storage.disk import durable
@@ -46,26 +46,28 @@ MAX_WAIT_S = 1800.0  # The archive may have a disk of its own, whose failure sto
 class _Line:
     """A line on its way to the disk. A batch that is tried again skips those that have arrived."""
 
-    encode: Callable[[], bytes]
+    encode: Callable[[], PlainLine]
     incarnation: int
     blobs: LoggedBlobs | None
     root_key: bytes | None
-    data: bytes = b""  # without those blobs, and without a signature
+    plain: PlainLine | None = None
     error: Exception | None = None
     is_written: bool = False
 
     @property
     def size_bytes(self) -> int:
-        return len(self.data) + (self.blobs.size_bytes if self.blobs else 0)
+        """Its size before compression."""
+        return sum(map(len, self.plain or ())) + (self.blobs.size_bytes if self.blobs else 0)
 
     def pieces(self) -> Iterator[bytes]:
-        return pieces_to_store(self.data, self.blobs.read if self.blobs else None, self.root_key)
+        assert self.plain is not None
+        return pieces_to_store(self.plain, self.blobs.read if self.blobs else None, self.root_key)
 
     def is_due(self) -> bool:
         """Encode the line if necessary, and return whether it still has to be written."""
-        if not (self.data or self.error or self.is_written):
+        if not (self.plain or self.error or self.is_written):
             try:
-                self.data = self.encode()
+                self.plain = self.encode()
             except (KeyError, TypeError, ValueError, RecursionError) as error:
                 self.error = error
         return not (self.is_written or self.error)
@@ -114,9 +116,9 @@ class RolloutArchive:
         await self.keep_line(partial(encode_line, history, incarnation), incarnation)
 
     async def keep_line(
-        self, encode: Callable[[], bytes], incarnation: int, blobs: LoggedBlobs | None = None
+        self, encode: Callable[[], PlainLine], incarnation: int, blobs: LoggedBlobs | None = None
     ) -> None:
-        """Like `keep`, for the line that `encode` returns, with its newline, in a thread.
+        """Like `keep`, for the line that `encode` returns in a thread.
 
         The `blobs` take the place of its references to them, so that it outlives the job's log.
         """
@@ -205,7 +207,7 @@ class ArchiveSegments:
         return None if file is None else file.path.name
 
     def append(self, lines: Sequence[_Line]) -> None:
-        """Make the lines durable, with one fsync for each file."""
+        """Make the lines durable, with one fsync for as many as fit into a file uncompressed."""
         due = filter(_Line.is_due, lines)
         line = next(due, None)
         while line is not None:
@@ -221,9 +223,10 @@ class ArchiveSegments:
                 file.write_pieces(map(b"".join, batches_of_size(pieces, len, WRITE_BYTES)))
             for each in batch:
                 each.is_written = True
-                each.data = b""
-            if room_bytes <= 0:
-                self.end_file()
+                each.plain = None
+            with contextlib.suppress(OSError):  # The file may have been deleted.
+                if file.path.stat().st_size >= self.limit_bytes:
+                    self.end_file()
 
     def end_file(self) -> None:
         self._file = None

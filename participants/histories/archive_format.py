@@ -2,19 +2,23 @@
 
 Each call's prompt repeats the token ids of the previous call, in its capture row and often in its
 response. They are stored once, because a line would otherwise grow quadratically with the turns.
+
+A line's figures are plain, so that a search can read them alone. Its details are compressed.
 """
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import hmac
 import json
 import re
+import sys
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from itertools import count
-from typing import Any, Literal
+from itertools import chain, count
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 from attrs import evolve
@@ -24,7 +28,7 @@ from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import PROMPT, pack_row, unpack_row
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row
 from quiesce.participants.data_plane.row_index import LoggedRow
-from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
+from quiesce.participants.data_plane.tokens import Chunk, PrefixTree, TokenSpans
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.found import Head, StoredHistory, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
@@ -38,11 +42,17 @@ from quiesce.storage.journal.records import decode_journal, encode_journal
 from quiesce.storage.upgrade import upgraded
 from quiesce.util import jsontext
 
-VERSION = 2
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+VERSION = 3
+_COMPRESSION_LEVEL = 1  # Level 3 saves 3% more, and takes up to twice as long.
 _IN_REPLY = re.compile(rf'("{PROMPT}": ?\[)([0-9, ]*)\]')
-# This matches the start of a line from `encode_line`, which is all that a search has to parse.
+# This matches the start of a line that needs no conversion, which is all that a search parses.
 _HEAD = re.compile(
-    rb'\{"version":2,"rollout_id":"([^"\\]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
+    rb'\{"version":[23],"rollout_id":"([^"\\]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
 )
 _CHECKSUM = re.compile(rb',"crc32":"([0-9a-f]{8})"\}\s*\Z')
 _SIGNATURE = re.compile(rb',"signature":"([0-9a-f]{64})","crc32":"[0-9a-f]{8}"\}\n')
@@ -71,32 +81,33 @@ class _Figures(msgspec.Struct):
     tokens: int | None
     error: str | None
     result: Any
+    compressed: bytes | None = None  # the details, unless they are members of the line
 
 
-class _WithJournal(_Figures, kw_only=True):
-    """An archived rollout's summary and recorded calls."""
+class _Calls(msgspec.Struct):
+    """The recorded calls of an archived rollout."""
 
     journal: dict[str, Any] | None
     reply_prompts: list[Patch]
     sessions: dict[str, dict[str, Any]] = {}
 
 
-class _WithRows(_WithJournal, kw_only=True):
-    """An archived rollout's summary, recorded calls and token rows."""
+class _CallsWithRows(_Calls, kw_only=True):
+    """The recorded calls and the token rows of an archived rollout."""
 
     rows: list[_Row]
     chunks: list[Any] = []
 
 
-_KINDS: Mapping[Depth, type[_Figures]] = {
-    "figures": _Figures,
-    "journal": _WithJournal,
-    "rows": _WithRows,
-}
+class PlainLine(NamedTuple):
+    """The two JSON objects that make up a line, before `pieces_to_store` joins them."""
+
+    figures: bytes
+    details: bytes
 
 
-def encode_line(history: History, incarnation: int) -> bytes:
-    """Encode a finished rollout's history as one JSON line of an archive file.
+def encode_line(history: History, incarnation: int) -> PlainLine:
+    """Encode a finished rollout's history for an archive file.
 
     Raises TypeError or ValueError if JSON cannot hold a value.
     """
@@ -108,40 +119,49 @@ def encode_line(history: History, incarnation: int) -> bytes:
         from quiesce.participants.histories.conversation import tokens  # It is slow to import.
 
         count = tokens(history)["generated"]
-    record = {
-        **_figures(history, incarnation, turns, count),
+    details = {
         "journal": journal,
         "reply_prompts": [] if journal is None else _take_prompts(journal),
-        **_encode_rows(history.rows),
+        **_encode_rows(history.rows, was_resumed=bool(history.journal.resumptions)),
         # A server can rebuild a session from its calls. A local session exists only here.
         **({"sessions": history.sessions} if history.journal.kind == "local" else {}),
     }
-    return _with_checksum(json.dumps(record, separators=(",", ":")).encode()[:-1])
+    return PlainLine(_json(_figures(history, incarnation, turns, count)), _json(details))
 
 
-def _with_checksum(members: bytes, checksum_before: int = 0) -> bytes:
-    """End a JSON object that lacks its closing brace, given the checksum of any earlier members."""
-    return b'%b,"crc32":"%08x"}\n' % (members, zlib.crc32(members, checksum_before))
+def _json(record: dict[str, Any]) -> bytes:
+    return json.dumps(record, separators=(",", ":")).encode()
 
 
-def pieces_to_store(line: bytes, read: ReadBlob | None, root_key: bytes | None) -> Iterator[bytes]:
-    """Yield an encoded line with the blobs that it refers to, and with a signature if it has a key.
+def pieces_to_store(
+    line: PlainLine, read: ReadBlob | None = None, root_key: bytes | None = None
+) -> Iterator[bytes]:
+    """Yield a line with the blobs that it refers to, and with a signature if there is a key.
 
     The line may be far larger than the memory that this takes.
     """
-    if read is None and root_key is None:
-        yield line
-        return
-    members = line[: line.rindex(b',"crc32":')]
+    details = [line.details] if read is None else resolved_pieces(line.details, read)
     signer = None if root_key is None else _signer(root_key)
     checksum = 0
-    for piece in [members] if read is None else resolved_pieces(members, read):
+    for piece in chain([line.figures[:-1], b',"compressed":"'], _compressed(details), [b'"']):
         checksum = zlib.crc32(piece, checksum)
         if signer is not None:
             signer.update(piece)
         yield piece
     signature = b"" if signer is None else b',"signature":"%b"' % signer.hexdigest().encode()
-    yield _with_checksum(signature, checksum)
+    yield b'%b,"crc32":"%08x"}\n' % (signature, zlib.crc32(signature, checksum))
+
+
+def _compressed(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield one Zstandard frame with these pieces, in base64."""
+    compressor = zstd.ZstdCompressor(_COMPRESSION_LEVEL)
+    pending = b""
+    for piece in pieces:
+        pending += compressor.compress(piece)
+        unpadded_bytes = len(pending) - len(pending) % 3
+        yield base64.b64encode(pending[:unpadded_bytes])
+        pending = pending[unpadded_bytes:]
+    yield base64.b64encode(pending + compressor.flush())
 
 
 def is_signed(line: bytes, root_key: bytes) -> bool:
@@ -179,33 +199,36 @@ def _figures(
 
 async def line_encoder(
     plane: DataPlane, reply: RunReply, incarnation: int, prompt: int | None, agent: str
-) -> Callable[[], bytes]:
+) -> Callable[[], PlainLine]:
     """Return a blocking function that gives a run's line, even after its rows are deleted.
 
     Where it can, it splices the journal and the lines of the row log without decoding them.
     """
     journal = reply.journal
-    # A fork's turns must be counted in its journal, and prompt ids taken out of replies.
+    # A fork's turns must be counted in its journal, and repeated prompt ids taken out.
     if (
         isinstance(plane, LogDataPlane)
         and journal
-        and not (reply.images or "forks" in journal or any(_replies(journal)))
+        and not (reply.images or journal.keys() & {"forks", "resumptions"})
+        and not any(_replies(journal))
     ):
         with contextlib.suppress(KeyError):
             calls = await plane.find(CAPTURE, reply.rows)
             if captured := sum(call.summary.tokens for call in calls):
                 history = History.of_reply(evolve(reply, journal=None), prompt=prompt, agent=agent)
                 figures = _figures(history, incarnation, reply.turns, captured)
-                return partial(_spliced_line, figures | {"journal": journal}, plane, calls)
+                return partial(_spliced_line, figures, journal, plane, calls)
     rows = filled_rows(await existing_rows(plane, reply.rows), reply.images)
     history = History.of_reply(reply, prompt=prompt, agent=agent, rows=rows)
     return partial(encode_line, history, incarnation)
 
 
-def _spliced_line(record: dict[str, Any], plane: LogDataPlane, calls: list[LoggedRow]) -> bytes:
-    rest = plane.encoded(calls)
-    members = b'%b,"reply_prompts":[],"rows":%b,"chunks":%b' % (_ascii_json(record)[:-1], *rest)
-    return _with_checksum(members)
+def _spliced_line(
+    figures: dict[str, Any], journal: dict[str, Any], plane: LogDataPlane, calls: list[LoggedRow]
+) -> PlainLine:
+    members = _ascii_json(journal), *plane.encoded(calls)
+    details = b'{"journal":%b,"reply_prompts":[],"rows":%b,"chunks":%b}' % members
+    return PlainLine(_ascii_json(figures), details)
 
 
 def _ascii_json(record: dict[str, Any]) -> bytes:
@@ -213,7 +236,7 @@ def _ascii_json(record: dict[str, Any]) -> bytes:
     with contextlib.suppress(UnicodeEncodeError):
         if (data := msgspec.json.encode(record)).isascii():
             return data
-    return json.dumps(record, separators=(",", ":")).encode()
+    return _json(record)
 
 
 def decode_head(line: bytes) -> Head:
@@ -234,13 +257,16 @@ def decode_line(line: bytes, source: str, depth: Depth) -> StoredHistory:
     line is invalid.
     """
     _check(line)
-    parsed = _decoded(line, _KINDS[depth])
-    journal = _journal(parsed) if isinstance(parsed, _WithJournal) else NO_JOURNAL
+    parsed = _decoded(line, _Figures)
+    calls = None
+    if depth != "figures":
+        calls = _details(line, parsed, _CallsWithRows if depth == "rows" else _Calls)
+    journal = NO_JOURNAL if calls is None else _journal(calls)
     history = History(
         rollout_id=parsed.rollout_id, run=parsed.run, prompt=parsed.prompt, agent=parsed.agent,
         journal=journal, finished=True, result=parsed.result, error=parsed.error,
-        sessions=parsed.sessions if isinstance(parsed, _WithJournal) else {},
-        rows=dict(_decode_rows(parsed)) if isinstance(parsed, _WithRows) else {},
+        sessions={} if calls is None else calls.sessions,
+        rows=dict(_decode_rows(calls)) if isinstance(calls, _CallsWithRows) else {},
     )  # fmt: skip
     return StoredHistory(
         history=with_images(history), state="finished", source=source,
@@ -249,7 +275,19 @@ def decode_line(line: bytes, source: str, depth: Depth) -> StoredHistory:
     )  # fmt: skip
 
 
-def _decoded(line: bytes, kind: type[_Figures]) -> _Figures:
+def _details(line: bytes, figures: _Figures, kind: type[_Calls]) -> _Calls:
+    if figures.compressed is None:
+        return _decoded(line, kind)
+    try:
+        data = zstd.decompress(figures.compressed)
+    except zstd.ZstdError as error:
+        raise ValueError(f"its compressed part is damaged: {error}") from None
+    with contextlib.suppress(ValueError):  # `_decoded` says what only `jsontext` can parse.
+        return msgspec.json.decode(data, type=kind)
+    return msgspec.convert(jsontext.loads(data), kind)
+
+
+def _decoded[T](line: bytes, kind: type[T]) -> T:
     """Parse an archive file's JSON line as `kind`. Raises ValueError if invalid or too new."""
     if _HEAD.match(line):
         with contextlib.suppress(ValueError):  # msgspec rejects -Infinity and lone surrogates
@@ -289,7 +327,7 @@ def _take_prompts(journal: dict[str, Any]) -> list[Patch]:
     return patches
 
 
-def _journal(parsed: _WithJournal) -> Record:
+def _journal(parsed: _Calls) -> Record:
     """Rebuild an archived rollout's recorded calls, with the prompt ids back in the responses."""
     if parsed.journal is None:
         return NO_JOURNAL
@@ -302,17 +340,23 @@ def _journal(parsed: _WithJournal) -> Record:
     return decode_journal(parsed.journal)
 
 
-def _encode_rows(rows: Mapping[str, Row]) -> dict[str, Any]:
+def _encode_rows(rows: Mapping[str, Row], *, was_resumed: bool) -> dict[str, Any]:
     """Encode a rollout's per-call token rows for an archive, storing shared prefixes once."""
     tree, chunks, records = PrefixTree(), dict[str, Chunk](), []
     for key, row in rows.items():
-        columns, packed = encoding.split_row(pack_row(row, tree))
+        # A new policy server logs a prompt in full, so its chunks repeat the earlier ones.
+        columns, packed = encoding.split_row(pack_row(_unshared(row) if was_resumed else row, tree))
         encoding.collect_chunks(packed, chunks)
         records.append({"key": key, "columns": columns, "packed": encoding.encode_columns(packed)})
     return {"rows": records, "chunks": list(map(encoding.encode_chunk, chunks.values()))}
 
 
-def _decode_rows(parsed: _WithRows) -> Iterator[tuple[str, Row]]:
+def _unshared(row: Row) -> Row:
+    """Return the row with arrays in place of its references to chunks."""
+    return {name: it.toarray() if type(it) is TokenSpans else it for name, it in row.items()}
+
+
+def _decode_rows(parsed: _CallsWithRows) -> Iterator[tuple[str, Row]]:
     """Yield the key and the token row of each model call of an archived rollout."""
     chunks = encoding.decode_chunks(parsed.chunks)
     for row in parsed.rows:

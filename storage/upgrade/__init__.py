@@ -25,7 +25,10 @@ from quiesce.storage.upgrade import records
 # By the kind of record, and then by the last release that wrote the old form, oldest first. Most
 # records carry no version, so a conversion returns its argument unless it recognizes that form.
 CONVERSIONS: Mapping[str, Mapping[str, Callable[[Any], Any]]] = {
-    "archived rollout": {"0.1.0": records.archived_rollout_with_prompts},
+    "archived rollout": {
+        "0.1.0": records.archived_rollout_with_prompts,
+        "0.4.0": records.archived_rollout_in_version_3,
+    },
     "journal": {"0.1.0": records.journal_with_kind},
     "ledger entry": {"0.2.0": records.ledger_entry_with_discards},
     "logged step": {"0.3.0": records.logged_step_with_marks},

@@ -76,6 +76,11 @@ def archived_rollout_with_prompts(rollout: Plain) -> Plain:
     return {**rollout, "version": 2, "rows": rows}
 
 
+def archived_rollout_in_version_3(rollout: Plain) -> Plain:
+    """Version 2 is version 3 without compression."""
+    return {**rollout, "version": 3} if rollout.get("version") == 2 else rollout
+
+
 def ledger_entry_with_discards(entry: Plain) -> Plain:
     """A ledger counted only those discarded histories that count towards the limit."""
     counted = entry.get("start_overs")

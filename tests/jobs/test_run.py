@@ -15,6 +15,7 @@ from attrs import evolve
 from starlette.responses import JSONResponse
 
 from quiesce.cli import main
+from quiesce.rollouts import read
 from quiesce.run.settings import BatchSettings
 from tests.jobs import agents
 from tests.jobs.model import wait_until
@@ -124,7 +125,7 @@ def test_the_advice_for_damage_to_all_snapshots_keeps_the_results(folder, model)
         process.terminate()
         finish(process)
     model.release()
-    for path in folder.out.glob("snapshot_*/controller/records-*.log"):
+    for path in folder.out.glob("snapshot_*/controller/*"):
         path.write_bytes(b"?" + path.read_bytes()[1:])
     code, _, err = folder.run()
     assert (code, "move all snapshot_* folders" in err) == (1, True), err
@@ -290,8 +291,10 @@ def test_rate_limits_are_waited_out_and_the_key_is_never_written(folder, model):
     assert times[1] - times[0] >= 2
     assert {headers["authorization"] for _, headers, _ in model.requests} == {f"Bearer {KEY}"}
     written = b"".join(path.read_bytes() for path in folder.out.rglob("*") if path.is_file())
+    archived = repr(list(read(folder.out, forkable=True)))  # The archive is compressed.
     assert b"*** is no good" in written
-    assert KEY not in written.decode(errors="replace") + out + err
+    assert "*** is no good" in archived
+    assert KEY not in written.decode(errors="replace") + archived + out + err
 
 
 def test_an_exception_is_stored_without_the_keys_of_the_model_and_of_dotenv(folder):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
+import json
 import math
 import os
 import random
@@ -17,12 +18,15 @@ import pytest
 from attrs import evolve
 
 from quiesce import FolderStore
+from quiesce.participants.data_plane.packed import pack_row
+from quiesce.participants.data_plane.tokens import PrefixTree
 from quiesce.participants.histories.archive import RolloutArchive
-from quiesce.participants.histories.archive_format import decode_line, encode_line
+from quiesce.participants.histories.archive_format import decode_line, encode_line, pieces_to_store
 from quiesce.participants.histories.history import History
 from quiesce.query.archive_files import files_in
 from quiesce.query.search import read
 from quiesce.storage.disk import appender, line_file
+from quiesce.storage.journal.journal import Resumption
 from tests.crashes.saved_job import run_cli
 from tests.folders import save
 from tests.unit.participants.histories.sample_histories import history_of, model_call
@@ -79,8 +83,20 @@ async def test_the_space_for_token_ids_grows_linearly_with_the_turns(
     assert sizes[1] < 4.5 * sizes[0]
 
 
+async def test_a_resumed_rollout_has_the_token_ids_of_all_its_servers_once(tmp_path: Path) -> None:
+    rows = rows_of(30)
+    logged_in_full = {key: pack_row(row, PrefixTree()) for key, row in rows.items()}
+    history = ended(rows=rows)
+    journal = evolve(history.journal, resumptions=(Resumption("restored", 1),))
+    history = evolve(history, journal=journal)
+    assert encode_line(evolve(history, rows=logged_in_full), 1) == encode_line(history, 1)
+    await RolloutArchive(tmp_path).keep(evolve(history, rows=logged_in_full), 1)
+    assert list(read(tmp_path, forkable=True)) == [history]
+
+
 async def test_files_are_rotated_and_any_may_be_deleted(tmp_path: Path) -> None:
-    keeper = RolloutArchive(tmp_path, segment_bytes=1000)
+    line_bytes = sum(map(len, pieces_to_store(encode_line(ended("p0"), 1))))
+    keeper = RolloutArchive(tmp_path, segment_bytes=line_bytes + 10)
     await asyncio.gather(*(keeper.keep(ended(f"p{number}"), 1) for number in range(5)))
     oldest, _, present = files_in(tmp_path)
     oldest.unlink()
@@ -164,10 +180,18 @@ async def test_a_waiting_archive_does_not_wait_for_ever(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("depth", ["figures", "journal", "rows"])
 def test_a_damaged_line_gives_no_rollout(depth):
-    line = encode_line(ended("p0"), 1)
+    line = b"".join(pieces_to_store(encode_line(ended("p0"), 1)))
     assert decode_line(line, "", depth).history.rollout_id == "p0"
     with pytest.raises(ValueError, match="damaged"):
         decode_line(line.replace(b"p0", b"p1"), "", depth)
+
+
+@pytest.mark.parametrize("compressed", ["AAAA", "not base64!", "KLUv/QBI"])
+def test_details_that_cannot_be_decompressed_give_no_rollout(compressed):
+    record = json.loads(b"".join(pieces_to_store(encode_line(ended("p0"), 1))))
+    del record["crc32"]
+    with pytest.raises(ValueError, match=r"damaged|base64"):
+        decode_line(json.dumps(record | {"compressed": compressed}).encode(), "", "journal")
 
 
 async def test_a_cancelled_call_does_not_disturb_the_next(tmp_path: Path) -> None:
@@ -227,9 +251,9 @@ async def test_a_line_whose_blobs_fail_midway_is_written_again_completely(
 
     monkeypatch.setattr("quiesce.participants.histories.archive.WRITE_BYTES", 1)
     monkeypatch.setattr(appender, "RETRY_EVERY_S", 0)
-    history = ended(result=[["state blob", digit * 64] for digit in "12"])
+    history = ended(rows={"call": {"headers": [["state blob", digit * 64] for digit in "12"]}})
     keeper = RolloutArchive(tmp_path / "kept", waits=True)
     await keeper.keep_line(lambda: encode_line(history, 1), 1, FailsOnce())
-    [file] = files_in(keeper.folder)
-    complete = evolve(history, result=[["state", "1"], ["state", "2"]])
-    assert file.read_bytes() == encode_line(complete, 1)
+    complete = evolve(history, rows={"call": {"headers": [["state", "1"], ["state", "2"]]}})
+    assert list(read(keeper.folder, forkable=True)) == [complete]
+    assert [file.read_bytes().count(b'"version"') for file in files_in(keeper.folder)] == [1]

@@ -216,11 +216,11 @@ def test_damaged_lines_are_skipped_with_a_warning(tmp_path: Path, caplog) -> Non
     keep(tmp_path, ("p0", 1, 0), ("p1", 1, 0), ("p2", 1, 0))
     (file,) = tmp_path.glob("rollouts/*")
     whole, cut, spaced = file.read_text().splitlines()
-    lines = ['{"version":3}', "[]", whole, cut[:200], json.dumps(json.loads(spaced)), whole[:300]]
+    lines = ['{"version":4}', "[]", whole, cut[:200], json.dumps(json.loads(spaced)), whole[:300]]
     file.write_text("\n".join(lines))
     assert [history.rollout_id for history in read(file)] == ["p0", "p2"]
     newer, counted, damaged = caplog.messages
-    assert f"{file}:1: it has version 3, and this release reads up to 2" in newer
+    assert f"{file}:1: it has version 4, and this release reads up to 3" in newer
     assert (counted, f"{file}:4: " in damaged) == (f"skipped 2 lines of {file}", True)
 
 
