@@ -13,8 +13,7 @@ from benchmarks.measure import file_sizes, temporary_folder
 from benchmarks.model import NEVER, Model
 from benchmarks.workload import Shape, check_rows
 
-JOB = "benchmarks.job_trainer"
-PARTS = "benchmarks.trainer"
+TRAINER = "benchmarks.job_trainer"
 
 
 @frozen
@@ -48,22 +47,18 @@ class Driver:
     trainer: Child
     first_start_s: Mapping[str, float]
 
-    def __init__(
-        self, module: str, folder: Path, shape: Shape, further_turns: int, **options: object
-    ) -> None:
-        self._module = module
+    def __init__(self, folder: Path, shape: Shape, further_turns: int) -> None:
         self.folder, self.root, self.shape = folder, folder / "root", shape
         self.model, self.live = Model(shape), shape.rollouts
-        self._further_turns, self._options = further_turns, options
+        self._further_turns = further_turns
         self._processes = AsyncExitStack()
 
     async def start(self) -> None:
         """Start the trainer and its servers, after killing those that run."""
         await self.kill()
         starting = child(
-            self._module, self.folder, model=self.model.url,
+            TRAINER, self.folder, model=self.model.url,
             tasks=self.shape.tasks(self._further_turns), group_size=self.shape.group_size,
-            **self._options,
         )  # fmt: skip
         self.trainer = await self._processes.enter_async_context(starting)
 
@@ -115,12 +110,10 @@ class Driver:
 
 
 @asynccontextmanager
-async def driven(
-    shape: Shape, *, module: str = PARTS, further_turns: int = 1, **options: object
-) -> AsyncIterator[Driver]:
+async def driven(shape: Shape, *, further_turns: int = 1) -> AsyncIterator[Driver]:
     """Yield a job whose servers are up. Its live rollouts end `further_turns` after the shape's."""
     with temporary_folder() as folder:
-        driver = Driver(module, folder, shape, further_turns, **options)
+        driver = Driver(folder, shape, further_turns)
         async with driver.model.served():
             try:
                 await driver.start()

@@ -8,9 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.child import arguments, take_commands
-from benchmarks.trainer import POLL_S, TOOLS
-from benchmarks.workload import agent, checksum_of
-from quiesce import Job, Saved
+from benchmarks.workload import SHELLS, agent, checksum_of
+from quiesce import Job, Saved, Tool
+
+TOOLS = {"shell": Tool(SHELLS, codec=SHELLS, forkable=True)}
+POLL_S = 0.02
+UNLIMITED = 1 << 20
 
 
 class JobTrainer:
@@ -27,8 +30,11 @@ class JobTrainer:
 
     async def play(self) -> None:
         # A task group ends this process if the step fails, so that nothing waits for it forever.
-        group = await self._stack.enter_async_context(asyncio.TaskGroup())
-        self._playing = group.create_task(self._job.play(1, self._tasks))
+        self._group = await self._stack.enter_async_context(asyncio.TaskGroup())
+        self._playing = self._group.create_task(self._job.play(1, self._tasks))
+
+    async def fork(self, rollout: str, count: int) -> None:
+        self._group.create_task(self._job.fork(rollout, n=count))
 
     async def save(self) -> dict[str, Any]:
         saved = await self._job.save()
@@ -54,7 +60,7 @@ async def main(*, folder: Path, model: str, tasks: list[Any], group_size: int) -
         model=model,
         tools=TOOLS,
         group_size=group_size,
-        concurrency=len(tasks) * group_size,
+        concurrency=UNLIMITED,
         config={"snapshot_attempt_interval_s": 3600},
     )
     async with AsyncExitStack() as stack:

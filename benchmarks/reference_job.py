@@ -6,7 +6,7 @@ import statistics
 
 from attrs import evolve
 
-from benchmarks.driver import JOB, Driver, Save, driven
+from benchmarks.driver import Driver, Save, driven
 from benchmarks.measure import file_sizes
 from benchmarks.saves import MS
 from benchmarks.tables import Table
@@ -22,7 +22,7 @@ PROCESSES = ("agent/0", "policy/0", "shell/0", "trainer")
 
 
 async def reference_job(shape: Shape) -> list[Table]:
-    async with driven(shape, module=JOB, further_turns=FURTHER_TURNS) as job:
+    async with driven(shape, further_turns=FURTHER_TURNS) as job:
         playing_s = await job.play(shape.turns)
         first = await _save_while_moving(job)
         _, peak_mb = job.trainer.memory_mb()
@@ -73,7 +73,7 @@ async def long_turn(tokens: int) -> list[Table]:
     shape = Shape(rollouts=1, group_size=1, waiting_groups=0, observed_tokens=300)
     shape = evolve(shape, turns=tokens // (shape.observed_tokens + GENERATED_TOKENS))
     turns_s = []
-    async with driven(shape, module=JOB) as job:
+    async with driven(shape) as job:
         await job.play(shape.turns - MEASURED_TURNS)
         for turn in range(shape.turns - MEASURED_TURNS, shape.turns):
             turns_s.append(await job.advance(turn + 1))  # noqa: PERF401

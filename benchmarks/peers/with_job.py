@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 
+from benchmarks.job_trainer import TOOLS
 from benchmarks.peers.loop import contend, setup
-from benchmarks.trainer import TOOLS
 from benchmarks.workload import agent, checksum_of
 from quiesce import Job
 

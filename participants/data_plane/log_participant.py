@@ -70,7 +70,6 @@ class LogPart(DataPlanePart):
     def __init__(self, plane: LogDataPlane) -> None:
         super().__init__(plane)
         self._encoders = defaultdict[str, LineEncoder](LineEncoder)
-        self._suspects_disk = False
         self._damaged_journals = 0
         self._tail_keys: Mapping[str, set[str]] = {}  # by partition, in the last restore
         self._last_cut: Fence | None = None
@@ -80,22 +79,19 @@ class LogPart(DataPlanePart):
         # The keys since the last part that was completely written, even if its save then failed.
         self._changed = {partition: set[str]() for partition in PARTITIONS}
 
-    async def preflight(self, attempt: Attempt) -> None:  # noqa: ARG002
-        """Skip the save if the last one ended before its cut, and the disk is full."""
-        if self._suspects_disk:
+    async def preflight(self, attempt: Attempt) -> None:
+        if not isinstance(attempt, Pause):
             await self.check_health()
 
     async def check_health(self) -> None:
         """Raise `Skip` if rows cannot be written. Turns wait for that, so only saves stop a job."""
         writer = self.plane.writer
-        self._suspects_disk = True
         try:
             async with asyncio.timeout(DISK_TIMEOUT_S):
                 if await to_daemon(writer.is_disk_full):
                     raise Skip(SkipReason.NO_ROOM, f"the disk of {writer.folder} is full")
         except TimeoutError:
             raise Skip(SkipReason.NO_ROOM, f"the disk of {writer.folder} hangs") from None
-        self._suspects_disk = False
 
     async def precopy(self, attempt: Attempt) -> None:
         """Index the new lines, and compact the log unless the save has a deadline."""
@@ -110,12 +106,8 @@ class LogPart(DataPlanePart):
         if attempt.answer_timeout_s is None:
             await asyncio.wait([self.plane.compact()])
 
-    async def pause(self, attempt: Attempt) -> None:
-        self._suspects_disk |= not isinstance(attempt, Pause)
-
     async def cut(self, attempt: Attempt) -> Facts:
         """Copy the index. It is checked and written once rollouts have resumed."""
-        self._suspects_disk = False
         self._last_cut = attempt.fence
         await self.plane.catch_up()
         index = {partition: self.plane.index.ids[partition].copy() for partition in PARTITIONS}

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from attrs import define
+from attrs import define, field
 
 from quiesce.participants.histories.archive_format import PlainLine, encode_line, pieces_to_store
 from quiesce.participants.histories.history import History
@@ -49,7 +49,7 @@ class _Line:
     encode: Callable[[], PlainLine]
     incarnation: int
     blobs: LoggedBlobs | None
-    root_key: bytes | None
+    root_key: bytes | None = field(repr=False)
     plain: PlainLine | None = None
     error: Exception | None = None
     is_written: bool = False

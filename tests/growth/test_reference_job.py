@@ -10,17 +10,12 @@ import pytest
 from attrs import evolve
 
 from benchmarks.driver import Driver, driven
-from benchmarks.measure import file_sizes
 from benchmarks.workload import Shape
 
 SHORT = Shape(rollouts=1, turns=20, group_size=1, waiting_groups=0, observed_tokens=300)
 LONG = evolve(SHORT, turns=200)  # 100,000 tokens
 TIMED_TURNS = 10
 OVERHEAD_BYTES = 50_000  # Every snapshot writes manifests, traces and ledgers.
-
-
-def journal_bytes(job: Driver) -> int:
-    return sum(file_sizes(job.root / "journals").values())
 
 
 async def last_turns_cpu_s(job: Driver, turns: int) -> dict[str, float]:
@@ -32,19 +27,18 @@ async def last_turns_cpu_s(job: Driver, turns: int) -> dict[str, float]:
 @pytest.mark.parametrize("asks_for_ids", [False, True], ids=["plain", "asks for ids"])
 async def test_ten_times_the_turns_cost_ten_times_as_much(asks_for_ids: bool) -> None:
     shape = evolve(LONG, asks_for_ids=asks_for_ids)
-    async with driven(shape, further_turns=2, write_ahead=True) as job:
+    async with driven(shape, further_turns=2) as job:
         await job.play(0)
         short_s = await last_turns_cpu_s(job, SHORT.turns)
-        short, short_journal_bytes = await job.save(), journal_bytes(job)
+        short = await job.save()
         long_s = await last_turns_cpu_s(job, LONG.turns)
-        long, long_journal_bytes = await job.save(), journal_bytes(job)
+        long = await job.save()
         await job.advance(LONG.turns + 1)
         next_ = await job.save()
         await job.finish()
 
     assert long.size_bytes < 12 * short.size_bytes
     assert long.part_bytes["data_plane"] < LONG.floor_bytes * 1.5
-    assert 0 < long_journal_bytes < 12 * short_journal_bytes
     assert next_.new_bytes < long.size_bytes / 50 + OVERHEAD_BYTES
     # Every request and reply has the whole prompt, so a late turn does cost somewhat more.
     assert long_s["policy/0"] < 6 * short_s["policy/0"]

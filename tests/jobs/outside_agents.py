@@ -18,7 +18,6 @@ from starlette.routing import Route
 
 import quiesce
 from quiesce.gym import step
-from quiesce.jobs import job as job_module
 
 TURNS = 4
 sessions = defaultdict(dict)
@@ -122,7 +121,5 @@ async def train(kind, model, server):
         print(json.dumps([rollout.result, rollout.ran_again, rollout.attempts, rollout.doubtful]))
 
 
-def main(*, has_log):
-    if not has_log:
-        job_module.can_hold_log = lambda _: False
+def main():
     asyncio.run(train(*sys.argv[1:]))

@@ -199,7 +199,7 @@ async def test_a_restart_is_no_second_chance_for_such_a_sample(
     assert (rollout.reward, samples_in(rollout), state["x"]) == expected
 
 
-async def test_a_held_failure_is_recovered_although_all_slots_are_taken(tmp_path, model):
+async def test_a_held_failure_outlives_its_worker(tmp_path, model):
     model.holds = lambda prompt, _: prompt.endswith("slow")
     agent = f"{AGENTS}:fails_or_continues"
     async with Job(
@@ -210,11 +210,9 @@ async def test_a_held_failure_is_recovered_although_all_slots_are_taken(tmp_path
         await job.save()
         [error] = {history.error for history in read(tmp_path) if history.error}
         os.kill(int(error.split()[-1]), signal.SIGKILL)
-        ledger = job._running.source.rl.ledger
-        await until(lambda: (it := ledger.get("p0_g0")).attempt_index and it.state == "dispatched")
-        assert ledger.get("p0_g0").lineage == 0
         model.release()
-        await playing
+        [[failed], [other]] = await playing
+    assert (error in failed.error, other.reward) == (True, 1)
 
 
 @pytest.mark.parametrize("mode", ["replay", "restart_only"])

@@ -16,6 +16,7 @@ class Blocker(quiesce.Participant):
 
     name = "blocker"
     belongs_to_checkpoint = False
+    called_by = frozenset({"gym"})
 
     def __init__(self):
         self.leases_s = []

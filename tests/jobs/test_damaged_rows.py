@@ -9,6 +9,7 @@ import pytest
 from quiesce import Job
 from quiesce.cli import main
 from tests.jobs import agents
+from tests.jobs.crashing import logs_of
 from tests.jobs.model import until, wait_until
 from tests.jobs.support import expected, finish, options, python, tasks_of
 
@@ -29,6 +30,10 @@ def saved_rows(root):
     except (ValueError, OSError):
         return 0
     return manifest["facts"]["data_plane"]["train_rows"]
+
+
+def logged_rows(root):
+    return sum(log.read_bytes().count(b'["train",["') for log in logs_of(root))
 
 
 def played_twice(model):
@@ -125,7 +130,7 @@ def test_a_run_plays_again_what_its_rows_or_its_results_have_lost(model, tmp_pat
     out = tmp_path / "out"
     model.holds = lambda prompt, turn: (prompt, turn) == ("s1t0/2", 1)
     with python(*command, cwd=tmp_path) as run:
-        wait_until(lambda: model.held and saved_rows(out) == 2)
+        wait_until(lambda: model.held and logged_rows(out) == 2)
         damage(out, "p0_g0")
         damage(out, "p0_g2", partition="capture")
         model.release()

@@ -42,8 +42,7 @@ async def play_until_last_turn(job, model, task):
     return playing
 
 
-async def test_snapshots_and_the_archive_have_each_image_once(model, tmp_path, monkeypatch):
-    monkeypatch.setattr("quiesce.jobs.job.can_hold_log", lambda _: False)  # The log has copies.
+async def test_snapshots_and_the_archive_have_each_image_once(model, tmp_path):
     async with job_of(model, tmp_path) as job:
         playing = await play_until_last_turn(job, model, {})
         assert (await job.save()).size_bytes < (TURNS + 1) * SCREEN_CHARS

@@ -280,7 +280,7 @@ async def test_a_stream_waits_for_a_slow_group_when_it_is_due(model, tmp_path, m
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("count", [3, 100])
+@pytest.mark.parametrize("count", [8, 100])
 async def test_a_broken_agent_does_not_use_up_the_data_set(model, tmp_path, count):
     tasks = tasks_of(1, count, turns=0)
     given = options(model.url, tasks=tasks, max_start_overs=0)

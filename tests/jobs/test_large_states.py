@@ -204,20 +204,6 @@ async def test_a_signed_job_rescores_from_its_archive(new_job, task, model, monk
     assert (rollout.reward, model.repeated) == (2 * expected(task)["reward"], set())
 
 
-async def test_a_job_that_can_no_longer_use_the_log_takes_the_states_along(
-    model, tmp_path, new_job, task, calls, *, monkeypatch
-):
-    await asyncio.to_thread(interrupt, model, tmp_path, task, 2, signal.SIGTERM)
-    monkeypatch.setattr("quiesce.jobs.job.can_hold_log", lambda _: False)
-    async with new_job() as job, held(job, model, task, 3) as playing:
-        playing.cancel()
-        await job.save()
-    await until(lambda: not model.held)
-    async with new_job() as job:
-        [[rollout]] = await job.play(1, [task])
-    assert (rollout.result, rollout.ran_again, calls()) == (expected(task), False, 4)
-
-
 def test_the_drill_continues_every_rollout(model, tmp_path, task):
     folder = Folder(tmp_path, model)
     folder.write([task])

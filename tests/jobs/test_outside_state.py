@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 
 import pytest
 
@@ -20,7 +21,7 @@ async def crash(model, tmp_path):
         wait_until(lambda: ("go", turn) in model.held)
 
     def play(kind, *, saved, killed, expires=False, has_log=True, is_doubtful=None):
-        script = f"import {outside.__name__} as it; it.main(has_log={has_log})"
+        script = f"import {outside.__name__} as it; it.main()"
         line = "-c", script, kind, model.url, server
         model.holds = lambda prompt, turn: True
         with python(*line, cwd=tmp_path) as process:
@@ -33,6 +34,8 @@ async def crash(model, tmp_path):
             wait_until_gone(servers)
         wait_until(lambda: not model.held)
         model.release()
+        if not has_log:
+            shutil.rmtree(tmp_path / "job" / ".rows")
         if expires:
             outside.sessions.clear()
         with python(*line, cwd=tmp_path) as process:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 from functools import partial
 
 from quiesce import Job, Tool
@@ -15,16 +16,6 @@ from tests.jobs.agents import TOOL
 from tests.jobs.model import served, until, wait_until
 from tests.jobs.run_folder import SHELL, Folder
 from tests.jobs.support import finish, python
-
-NO_PERIODIC_SAVES = """
-import sys
-from quiesce.cli import main
-from quiesce.jobs.lifecycle import runtime
-
-runtime.DEFAULTS["snapshot_attempt_interval_s"] = 3600
-runtime.can_hold_log = lambda _: False
-main(sys.argv[1:])
-"""
 
 
 async def test_the_forecast_comes_true(model, tmp_path, monkeypatch, capsys):
@@ -84,16 +75,17 @@ async def test_a_start_over_is_logged_and_marked(model, tmp_path, monkeypatch, c
     assert "p0_g0 starts over" in caplog.text
 
 
-def test_a_rollout_that_no_snapshot_has_is_marked_only_if_it_had_begun(model, tmp_path):
+def test_a_rollout_whose_log_is_lost_is_marked_only_if_it_had_begun(model, tmp_path):
     folder = Folder(tmp_path, model)
     folder.write([{"commands": "echo 1"}, {"commands": "echo 2"}])
     model.holds = lambda prompt, turn: True
     line = ("run", "tasks.jsonl", "--model", model.url, "--out", "out", "--concurrency", 1, *SHELL)
-    with python("-c", NO_PERIODIC_SAVES, *line, cwd=tmp_path) as process:
+    with python("-m", "quiesce", *line, cwd=tmp_path) as process:
         wait_until(lambda: model.held or process.poll() is not None)
         process.kill()
         finish(process)
     model.release()
+    shutil.rmtree(folder.out / ".rows")
     _, out, _ = folder.run(agent=SHELL)
     marks = [(result["ran_again"], result["repeated_effects"]) for result in folder.results()]
     assert marks == [(False, True), (False, False)]

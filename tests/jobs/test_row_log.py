@@ -10,13 +10,10 @@ from unittest import mock
 import pytest
 
 from quiesce import Job, TooManyFailures
-from quiesce.controller import DataPlanePart, MemoryDataPlane
-from quiesce.jobs.lifecycle import runtime
 from quiesce.jobs.reporting.step_log import StepLog, read_steps
 from quiesce.participants.data_plane import log_plane
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.query import saved
-from quiesce.rollouts import read
 from quiesce.storage.parts.shared_log import LogWriter
 from tests.jobs.model import until, wait_until
 from tests.jobs.support import (
@@ -27,24 +24,6 @@ from tests.jobs.support import (
     python,
     tasks_of,
 )
-
-
-async def rows_and_archive(folder, url):
-    async with Job(folder, **options(url, group_size=1)) as job:
-        tasks = [*tasks_of(1, 1, turns=20), *tasks_of(2, 1, turns=0)]
-        groups = await job.play(1, tasks)
-        groups.append(await job.fork(groups[0][0], 18))
-        groups += await job.evaluate(tasks_of(3, 1))
-    rows = [{**rollout.row, "rollout": "", "group": "", "clock_lag_s": 0} for [rollout] in groups]
-    kept = read(folder / "rollouts", forkable=True)
-    return rows, sorted(repr((one.turns, one.result, [*one.rows.values()])) for one in kept)
-
-
-async def test_rows_and_archive_equal_those_of_a_plane_in_memory(model, tmp_path, monkeypatch):
-    from_log = await rows_and_archive(tmp_path / "log", model.url)
-    monkeypatch.setattr(runtime, "LogPart", lambda _: DataPlanePart(MemoryDataPlane()))
-    assert from_log == await rows_and_archive(tmp_path / "memory", model.url)
-    assert not (tmp_path / "log" / log_plane.FOLDER).exists()
 
 
 async def test_the_trainer_decodes_a_rollout_only_to_return_it(model, tmp_path, monkeypatch):
@@ -84,10 +63,11 @@ async def test_a_fork_finds_its_parent_if_every_read_outlasts_its_snapshot(
     assert fork.row["token_ids"] == parent.row["token_ids"]
 
 
-async def test_a_disk_that_stays_full_stops_the_job(model, tmp_path, monkeypatch):
-    monkeypatch.setattr(LogWriter, "is_disk_full", lambda _: True)
+@pytest.mark.parametrize("interval_s", ["auto", 0.05])
+async def test_a_disk_that_stays_full_stops_the_job(model, tmp_path, monkeypatch, interval_s):
     config = {
-        "snapshot_attempt_interval_s": 0.05,
+        "snapshot_attempt_interval_s": interval_s,
+        "max_backoff_s": 0.1,
         "prepare_timeout_s": 5,
         "max_consecutive_failures": 2,
     }
@@ -98,6 +78,7 @@ async def test_a_disk_that_stays_full_stops_the_job(model, tmp_path, monkeypatch
             await until(lambda: model.held)
             pids = {name: pid for pid, name in descendants(os.getpid()).items()}
             resource.prlimit(pids["policy/0"], resource.RLIMIT_FSIZE, (0, 0))
+            monkeypatch.setattr(LogWriter, "is_disk_full", lambda _: True)
             model.release()
             await playing
 

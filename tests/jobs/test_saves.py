@@ -135,12 +135,15 @@ async def test_a_session_that_changes_without_a_call_is_logged_once(tmp_path, mo
     tools = {agents.TOOL: Tool(Starlette(routes=agents.counter.routes), codec=FileCodec(outside))}
     job = job_in(tmp_path / "run", model, tools=tools)
     async with job, playing(job, model, holds=lambda _, turn: turn >= 1):
-        (tmp_path / "new").write_text("after")
+        (tmp_path / "new").write_text("changed outside")
         (tmp_path / "new").replace(outside)
         for _ in range(2):
             assert isinstance(await job.engine.save_before(30, "stay_paused"), Saved)
             await job.engine.let_go()
-        assert sum(log.read_bytes().count(b'"after"') for log in logs_of(tmp_path / "run")) == 4
+        assert (
+            sum(log.read_bytes().count(b"changed outside") for log in logs_of(tmp_path / "run"))
+            == 4
+        )
 
 
 def test_a_store_without_a_folder_is_refused(model):

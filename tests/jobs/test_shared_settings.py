@@ -43,7 +43,7 @@ TASKS = [{"name": "stops", "turns": MAX_TURNS}, {"name": "goes on", "turns": MAX
 def cluster_given(start):
     """Return the cluster that reaches the backend, without starting anything."""
 
-    def refuse(store, root, specs, cluster):
+    def refuse(store, specs, cluster):
         raise LookupError(cluster)
 
     token = BACKEND.set(refuse)

@@ -73,8 +73,8 @@ FSYNCS = (
     Safeguard(
         protects="every directory is fsynced before the rename",
         file="storage/folder/draft.py",
-        line="for folder in due",
-        without="for folder in ()",
+        line="tree.fsync_tree(self.path)",
+        without="pass",
         test="tests/unit/storage/folder/test_root_and_retention.py::test_publishing_writes_and_fsyncs_in_a_crash_safe_order",
     ),
     Safeguard(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from unittest import mock
-
 import pytest
 
 from tests.simulation.cases import Case, Event
@@ -27,16 +25,10 @@ def test_a_bad_sample_reaches_the_trainer(simulator, flaw):
     assert story.counts["bad samples kept"]
 
 
-def play_without_log(case, **options):
-    with mock.patch("quiesce.run.run.can_hold_log", return_value=False):
-        return play(case, **options)
-
-
-@pytest.mark.parametrize("player", [play, play_without_log])
-def test_a_held_failure_survives_the_loss_of_its_worker_and_then_a_crash(simulator, player):
+def test_a_held_failure_survives_the_loss_of_its_worker_and_then_a_crash(simulator):
     setup = JobSetup(entry="run", flaw="malformed", has_slow_tools=True, steps=3, turns=3)
     events = Event(9, "kill_server", for_s=1, pick=26), Event(16, "crash")
-    story = simulator(player, Case(setup, events), is_strict=True)
+    story = simulator(play, Case(setup, events), is_strict=True)
     assert story.failures == {}
     assert story.counts["bad samples kept"]
 
