@@ -34,11 +34,6 @@ async def talk(task: dict[str, Any], http: Any) -> Any:
     return heard
 
 
-@pytest.fixture(autouse=True)
-def _share_small_records(monkeypatch):
-    monkeypatch.setattr("quiesce.servers.hold.writing.SMALL_BYTES", 0)
-
-
 class GrowingRollout:
     """One rollout that is saved as it runs, by servers that do not rewrite even small parts."""
 
@@ -57,6 +52,8 @@ class GrowingRollout:
 
         model = MockModel(reply, wait_for_turn)
         self.world = GymHarness(root, talk, upstream=model, **tools)
+        for server in self.world.servers.values():
+            server.gate._writer._small_bytes = 0
 
     async def play_to(self, turn: int) -> None:
         """Run the rollout until it waits in the model call after `turn`."""

@@ -1,7 +1,8 @@
 """The reference job's bytes and CPU time grow at most linearly with its tokens and its rollouts.
 
 The servers are real processes, as in `make bench`. Bytes are compared with the floor, which is the
-size of storing each token once. CPU times are compared with each other, with wide margins.
+size of storing each token once. The log also has the text. CPU times are compared with each
+other, with wide margins.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ async def test_ten_times_the_turns_cost_ten_times_as_much(asks_for_ids: bool) ->
         await job.finish()
 
     assert long.size_bytes < 12 * short.size_bytes
-    assert long.part_bytes["data_plane"] < LONG.floor_bytes * 1.5
+    assert long.part_bytes["data_plane"] < LONG.floor_bytes * 3
     assert next_.new_bytes < long.size_bytes / 50 + OVERHEAD_BYTES
     # Every request and reply has the whole prompt, so a late turn does cost somewhat more.
     assert long_s["policy/0"] < 6 * short_s["policy/0"]
@@ -73,7 +74,7 @@ async def test_unchanged_rollouts_and_training_rows_are_not_written_again() -> N
         restored = await job.save()
         await job.finish()
 
-    assert first.size_bytes < 2 * shape.floor_bytes
+    assert first.size_bytes < 4 * shape.floor_bytes
     assert restored.size_bytes > second.size_bytes > first.size_bytes
     limit_bytes = first.size_bytes / 50 + OVERHEAD_BYTES
     assert second.new_bytes < limit_bytes
@@ -90,4 +91,4 @@ async def test_forks_share_the_prompts_of_their_parent() -> None:
         forked = await job.save()
 
     # The forks share one copy of the prompts. A copy for each would take 9 times the space.
-    assert forked.part_bytes["data_plane"] < 4 * parent.part_bytes["data_plane"]
+    assert forked.part_bytes["data_plane"] < 5 * parent.part_bytes["data_plane"]

@@ -156,7 +156,7 @@ EFFECTS = {
     "--concurrency": lambda seen: (
         len(list(groupby(body["messages"][0]["content"] for body in seen.bodies))) == 4
     ),
-    "--workers": lambda seen: "agent/1" in json.dumps(seen.manifest),
+    "--workers": lambda seen: "agent/1" in (seen.out / "attempts.jsonl").read_text(),
     "--ray": lambda seen: seen.cluster.address == "head:1",
     "--config": lambda seen: seen.manifest["config"]["keep_latest"] == 7,
 }

@@ -11,7 +11,7 @@ import heapq
 import json
 import os
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -375,7 +375,7 @@ async def gather_or_cancel[T](calls: Mapping[str, Coroutine[Any, Any, T]]) -> di
     return {name: task.result() for name, task in tasks.items()}
 
 
-async def gather_refusals(calls: Mapping[str, Coroutine[Any, Any, Any]]) -> dict[str, Refused]:
+async def gather_refusals(calls: Mapping[str, Awaitable[Any]]) -> dict[str, Refused]:
     """Run all calls to completion, and return the refusals by name. Other errors are raised."""
     results = await asyncio.gather(*calls.values(), return_exceptions=True)
     refusals: dict[str, Refused] = {}
@@ -392,17 +392,12 @@ async def gather_all[T](calls: Mapping[str, Coroutine[Any, Any, T]]) -> dict[str
 
     That error is `Unavailable` only if every refusal was.
     """
-    results: dict[str, T] = {}
-
-    async def store_result(name: str) -> None:
-        """Await the named call, and store its result."""
-        results[name] = await calls[name]
-
-    if refusals := (await gather_refusals({name: store_result(name) for name in calls})).values():
+    tasks = {name: asyncio.create_task(call) for name, call in calls.items()}
+    if refusals := (await gather_refusals(tasks)).values():
         detail = "; ".join(refusal.detail for refusal in refusals)
         codes = [refusal.code for refusal in refusals if not isinstance(refusal, Unavailable)]
         raise Refused(codes[0], detail) if codes else Unavailable(detail)
-    return results
+    return {name: task.result() for name, task in tasks.items()}
 
 
 def _check_servers(servers: Iterable[GymServer]) -> tuple[GymServer, ...]:

@@ -69,6 +69,10 @@ class ProgramRun(ServerRun):
         """Return what a snapshot saves, which is the run as of its last save point."""
         return self.saved
 
+    @property
+    def is_copying(self) -> bool:
+        return self.copying is not None and not self.copying.done()
+
     async def until_copied(self) -> None:
         """Wait until no copy of the sandbox's files is in progress."""
         while self.copying is not None and not self.copying.done():

@@ -236,7 +236,7 @@ class Saver:
 
     def begin(self) -> None:
         """Start taking a save point for a new call, so that the copy overlaps the generation."""
-        if self.is_due and (self._run.copying is None or self._run.copying.done()):
+        if self.is_due and not self._run.is_copying:
             self._run.copying = asyncio.create_task(self._save())
 
     def request_save_point(self) -> None:

@@ -630,7 +630,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
         return [self._track(asyncio.create_task(save_in_turn())) for _ in range(count)]
 
     def freeze(self) -> None:
-        """In a save with a deadline, take the save points that a precopy would have."""
+        """In a save with a deadline, finish the save points that are due or under way."""
         attempts, self._unsaved, gate = self._unsaved, [], self.gate
         is_save = gate.phase == CLOSING and gate.fence and not gate.is_held_by(pause_id(gate.fence))
         if attempts and is_save and gate.skips_stragglers:
@@ -651,7 +651,8 @@ class ProgramServerCore(RunServer[ProgramRun]):
         if self._log is None:  # Otherwise only the trainer knows which states the log names.
             self._state_collector.sweep_soon()
         self._end_late_saves()
-        self._unsaved = self._attempts_due(self.gate.fence)
+        copying = [it for it in self._gateway.live_attempts() if it.run.is_copying]
+        self._unsaved = self._attempts_due(self.gate.fence) or copying
         for attempt in self._unsaved:
             attempt.saver.is_due = True
 

@@ -61,6 +61,7 @@ class Writer:
         self._root = root
         self._place = place
         self._part = part
+        self._small_bytes = SMALL_BYTES
         self._sender: DeltaSender | None = None  # tracks what the trainer already knows
         self._log = RecordLog(root)
         self._is_log_outdated = False
@@ -83,7 +84,7 @@ class Writer:
         if self._lock.locked():  # A write from before the restore still uses the part's lines.
             return
         for name, lines in files.items():
-            if lines.size_bytes > SMALL_BYTES:
+            if lines.size_bytes > self._small_bytes:
                 versions = self._part.share(name, activated)
                 records = {
                     key: (versions.get(key, _OUTDATED), location)
@@ -237,7 +238,7 @@ class Writer:
         return evolve(export.without(failed), is_idle=export.is_idle)
 
     def _stored(self, name: str, keyed: KeyedRecords) -> SegmentedRecords:
-        return self._log.collection(name, SMALL_BYTES, may_drift=keyed.may_drift)
+        return self._log.collection(name, self._small_bytes, may_drift=keyed.may_drift)
 
     async def _stale_keys(self, name: str, keyed: KeyedRecords) -> list[str]:
         """Return the keys of a collection that neither the log nor the restored snapshot has."""
