@@ -54,7 +54,7 @@ JOB_BUGS = {
     "wrong tokens": [(log_lines.decode_rows, "in line.calls", "in line.calls[1:]")],
     "stale tokens": [(Stream.groups, "= count, max_staleness", "= count, max_staleness + 1")],
     "samples are missing": [(Stream.groups, "if not batch:", "if step > 1:")],
-    "repeated work: model": [(JournalLog._write, "if lines:", "if False:")],
+    "repeated work: model": [(JournalLog._write, "await self._sink.append_alone(batch)", "pass")],
     "a bad sample is discarded": [
         (ServiceHealth.status, "await probe()", "await probe() if self.failed_status else 500")
     ],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quiesce import Refused
-from quiesce.participants.gym.participant import Gym
+from quiesce.jobs.lifecycle.gym import JobGym
 from tests.simulation.cases import Case, Event
 from tests.simulation.jobs.cases import JobSetup
 from tests.simulation.runner import play
@@ -23,7 +23,7 @@ def refuse_every_restore():
     async def refuse(*_):
         raise Refused("broken", "It never works.")
 
-    Gym.restore = refuse
+    JobGym.restore = refuse
 
 
 def test_a_restore_that_always_fails_stops_the_job(simulator):

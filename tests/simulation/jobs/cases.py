@@ -75,7 +75,7 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
         first_judge: The error that it always answers with, so that the agent needs its second one.
         expired_token: The model that answers 401 until the agent renews its token.
         has_timeout: `quiesce run` gets a `--timeout` that no rollout reaches without quiesce.
-        saves_often: A `Job` takes a snapshot every second, even if it writes ahead.
+        saves_often: A `Job` takes a snapshot every second.
         has_keys: The agent sends `call_id()` with each command to a service.
         has_attach: The job has a function that checks a session of the service.
         finds_by_header: The agent sends no id, and so the service reads the rollout header.

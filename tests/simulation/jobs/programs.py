@@ -132,7 +132,7 @@ def new_job(machine: Machine) -> quiesce.Job:
         tasks=setup.tasks(machine.case.seed) if setup.entry == "stream" else None,
         workers=setup.workers,
         on_error=setup.on_error,
-        config={"max_backoff_s": 1} if setup.saves_often else None,
+        config={"snapshot_attempt_interval_s": 1} if setup.saves_often else None,
     )
 
 
