@@ -254,11 +254,13 @@ async def test_a_threads_limit_that_a_stored_response_meets_is_marked(
     assert [one.reward == 0 or one.doubtful for one in group] == [True] * 2
 
 
-def judge_options(model, folder, **params):
+def judge_options(model, folder, replicas=1, **params):
     params = {"folder": str(folder), "quiet_s": 0, "streams": ""} | params
     return {
         "agent": partial(agents.ask_judge, model=f"{model.url}/v1", **params),
-        "tools": {agents.TOOL: quiesce.Tool(agents.group_judge, mode="stateless")},
+        "tools": {
+            agents.TOOL: quiesce.Tool(agents.group_judge, mode="stateless", replicas=replicas)
+        },
         "group_size": 4,
         "workers": 2,
     }
@@ -285,12 +287,13 @@ def answer(folder, members=range(4)):
         (folder / str(member)).touch()
 
 
-@pytest.mark.parametrize("streams", ["", "yes"])
+@pytest.mark.parametrize(("streams", "replicas"), [("", 1), ("yes", 3)])
 @pytest.mark.parametrize("victim", ["job", "worker"])
 async def test_a_member_that_has_not_logged_its_judges_answer_gets_it_after_a_crash(
-    model, tmp_path, victim, streams
+    model, tmp_path, victim, streams, replicas
 ):
-    async with judging(model, tmp_path, quiet_s=600, streams=streams) as (more, play):
+    params = {"quiet_s": 600, "streams": streams, "replicas": replicas}
+    async with judging(model, tmp_path, **params) as (more, play):
         os.kill(worker := a_worker(), signal.SIGSTOP)
         answer(tmp_path)
         await until(lambda: model.held)
@@ -303,6 +306,7 @@ async def test_a_member_that_has_not_logged_its_judges_answer_gets_it_after_a_cr
         [group] = await continued(folder, model, tasks=TASKS[:1], **more)
     assert [(one.reward, one.doubtful) for one in group] == [(n + 0.5, False) for n in range(4)]
     assert judge_calls(tmp_path) == 4
+    assert len({call.read_text() for call in tmp_path.glob("call-*")}) == 1  # the replica's pid
 
 
 @pytest.mark.parametrize("reads", [(), ["/rank"]])
