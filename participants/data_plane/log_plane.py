@@ -214,8 +214,12 @@ class LogDataPlane:
         return [state for row in rows for state in row.tag.get(EXTERNAL, ())]
 
     async def append(self, lines: Sequence[bytes]) -> None:
-        """Return once these results of `line_of` are durable."""
+        """Return once these results of `line_of` survive a kill."""
         await self._sink.append(lines)
+
+    async def sync(self) -> None:
+        """Return once the whole log survives a power cut."""
+        await self._sink.sync()
 
     async def import_rows(
         self,

@@ -6,10 +6,11 @@ from quiesce.participants.data_plane.log_lines import LineEncoder
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import CAPTURE, CaptureSink, Row
 from quiesce.storage.disk.appender import LineAppender, Write
+from quiesce.storage.parts.shared_log import SYNC
 
 
 class LogSink(LineAppender[bytes]):
-    """A `CaptureSink` that appends to the row log.
+    """A `CaptureSink` that appends to the row log. A stored line survives a kill (F13.2).
 
     Attributes:
         queue: The job's TransferQueue, to which a policy server copies each row, if it has one.
@@ -19,6 +20,10 @@ class LogSink(LineAppender[bytes]):
 
     def __init__(self, write: Write[bytes]) -> None:
         super().__init__(write, "the job's row log")
+
+    async def sync(self) -> None:
+        """Return once every line that any process has stored so far survives a power cut."""
+        await self.append([SYNC])
 
     async def put(self, key: str, row: Row) -> None:
         await self.put_turn(key, row, LineEncoder())

@@ -1,6 +1,6 @@
 """The tail of a row log: what a job has logged since its last snapshot (F14).
 
-Every line is durable before anyone acts on it. So each prefix of the tail is a state that the job
+Every line is written before anyone acts on it. So each prefix of the tail is a state that the job
 has passed through, and a restore may stop anywhere.
 """
 

@@ -75,6 +75,10 @@ class StepMarks:
         """Whether a server may have had a call that this run has neither replayed nor repeated."""
         return self.may_lack_step or bool(self._keys)
 
+    @property
+    def has_marks(self) -> bool:
+        return self._exists
+
     def take_key(self, number: int, inputs: str) -> str:
         """Return the key of the interrupted step that this one repeats, or ""."""
         return self._keys.pop((number, inputs), "")

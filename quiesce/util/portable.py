@@ -24,6 +24,15 @@ _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
 _MAXPATHLEN = 1024
 _prctl = getattr(ctypes.CDLL(None), "prctl", None)
+_LOCAL_FILE_SYSTEMS = {  # by the `f_type` that Linux reports
+    0xEF53: "ext4",
+    0x58465342: "xfs",
+    0x9123683E: "btrfs",
+    0x2FC12FC1: "zfs",
+    0xF2F52010: "f2fs",
+    0x01021994: "tmpfs",
+    0x794C7630: "overlay",
+}
 
 
 def tcp_options(**values: int) -> list[tuple[int, int, int]]:
@@ -66,6 +75,12 @@ def flush_drive(fd: int) -> None:
         except OSError as error:  # Some file systems, such as network shares, have only fsync.
             if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
                 raise
+
+
+def is_on_local_disk(fd: int) -> bool:
+    """Return whether a file is known to be on a file system that only this kernel writes."""
+    status = (ctypes.c_ulong * 512)()  # This is larger than any system's `struct statfs`.
+    return ctypes.CDLL(None).fstatfs(fd, status) == 0 and status[0] in _LOCAL_FILE_SYSTEMS
 
 
 def unnamed_file_flag() -> int:

@@ -1,7 +1,8 @@
 """How lines reach the row log, the archive, the step log and a run's results (F13).
 
 A successful `write` proves nothing, because NFS and quotas report a full disk later and drop the
-data. So a line counts as stored only after an fsync, and is written again after any error.
+data. So a line counts as stored only after an fsync, and is written again after any error. Only
+the row log on a local disk lets its callers continue before that.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import errno
+import fcntl
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from quiesce.storage.disk import durable
 from quiesce.util import portable
@@ -22,7 +24,14 @@ type Write[T] = Callable[[Sequence[T]], Awaitable[None]]
 
 
 def append_durably(fd: int, data: bytes, path: object) -> int:
-    """Append to a file and fsync it. Return the offset at which the data begins.
+    """Like `append_to_file`, and then fsync the file."""
+    offset = append_to_file(fd, data, path)
+    sync_file(fd, path)
+    return offset
+
+
+def append_to_file(fd: int, data: bytes, path: object) -> int:
+    """Write to a file that is open for appending. Return the offset at which the data begins.
 
     Raises:
         OSError: Any part of the data may be in the file, and may still disappear.
@@ -34,9 +43,25 @@ def append_durably(fd: int, data: bytes, path: object) -> int:
             durable.write_all(fd, data[written:], path)
             if os.lseek(fd, 0, os.SEEK_CUR) != offset + len(data):
                 raise OSError(errno.EAGAIN, "another process wrote in between")
+    return offset
+
+
+def sync_file(fd: int, path: object) -> None:
+    with durable.error_context("fsync file", path):
         os.fsync(fd)
         portable.flush_drive(fd)
-    return offset
+
+
+def write_again(fd: int, pieces: Mapping[int, bytes], path: object) -> None:
+    """Repeat appends at their offsets, because a local disk drops them if their fsync fails."""
+    flags = fcntl.fcntl(fd, fcntl.F_GETFL)
+    fcntl.fcntl(fd, fcntl.F_SETFL, flags & ~os.O_APPEND)
+    try:
+        for offset, data in pieces.items():
+            os.lseek(fd, offset, os.SEEK_SET)
+            durable.write_all(fd, data, path)
+    finally:
+        fcntl.fcntl(fd, fcntl.F_SETFL, flags)
 
 
 def in_own_thread[T](write: Callable[[Sequence[T]], None]) -> Write[T]:
@@ -83,7 +108,7 @@ class LineAppender[T]:
     """Writes lines in batches, and waits for a failing disk, because giving up would lose work.
 
     Args:
-        write: Makes a batch durable, or raises OSError.
+        write: Stores a batch, or raises OSError.
         target: What a warning calls the file.
     """
 
@@ -94,7 +119,7 @@ class LineAppender[T]:
         self._has_warned = False
 
     async def append(self, lines: Sequence[T]) -> None:
-        """Return once the lines are durable."""
+        """Return once the lines are stored."""
         await self._until_written(self._commit, lines)
 
     async def append_alone(self, lines: Sequence[T]) -> None:

@@ -9,6 +9,9 @@ snapshot names need it.
 Writers take no lock, so one that is killed or stopped delays no other. `O_APPEND` orders the lines.
 Each line begins with a newline, which ends whatever a killed writer has left. A write counts only
 if it begins within the first `segment_bytes` of its file, so a full segment gets no further lines.
+
+On a local disk a write survives its process, so the fsync follows in the background. A segment is
+synced before the next one is created, so a power cut takes only lines from the end of the log.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from time import sleep  # the real one: patches leave this package alone
 from typing import Annotated, Any
 
 import msgspec
@@ -31,16 +35,20 @@ from attrs import define, evolve
 
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.storage.disk import durable
-from quiesce.storage.disk.appender import append_durably
+from quiesce.storage.disk.appender import append_durably, append_to_file, sync_file, write_again
 from quiesce.storage.disk.tree import remove_tree
 from quiesce.storage.format.manifest import normalized
 from quiesce.storage.parts.part import PartFolder, SavedFolder
+from quiesce.util import portable
+from quiesce.util.daemons import DAEMONS
 from quiesce.util.logs import logger
 
 _log = logger("quiesce.storage")
 
 FOLDER = ".rows"  # below a root
 SEGMENT_BYTES = 16 << 20
+SYNC = b""  # Appending this in place of a line waits until the whole log is durable.
+SYNC_DELAY_S = 0.5
 _ID_CHARS = 32
 _NONCE_CHARS = 8
 _SIGNATURE_CHARS = 32
@@ -132,31 +140,78 @@ class LogWriter:
         self._number = 0
         self._fd = -1
         self._close: Callable[[], object] = lambda: None
+        self._is_local = False
+        self._unsynced: dict[int, bytes] = {}  # its writes to a local segment, by offset
+        self._has_failed = False  # whether their last fsync has failed
+        self._is_sync_scheduled = False
+        # Appends wait for an fsync in progress, so a slow disk adds nothing to a power cut's loss.
         self._lock = threading.Lock()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return LogWriter, (self.folder, self.name, self.segment_bytes, self.key)
 
     def append(self, lines: Sequence[bytes]) -> None:
-        """Durably write results of `line_of`. After an OSError, some of them may be in the log."""
-        data = _framed(lines, self.key)
+        """Write results of `line_of`, so that they survive a kill, and soon a power cut (F13.2).
+
+        Raises:
+            OSError: Some of them may be in the log.
+        """
+        data = _framed(filter(None, lines), self.key)
         with self._lock:
-            while data:
-                if self._fd < 0:
-                    self._open_newest()
-                # Only synced bytes prove that a segment is full, because others may disappear.
-                attempt = data if os.fstat(self._fd).st_size < self.segment_bytes else b"\n"
-                if append_durably(self._fd, attempt, self.folder) >= self.segment_bytes:
-                    self._close()
-                    self._fd = -1
-                elif attempt is data:
-                    return
+            if self._has_failed:
+                self._sync()
+            while not self._append_to_segment(data):
+                self._sync()
+                self._close()
+                self._fd = -1
+            if SYNC in lines or not self._is_local:
+                self._sync()
+            elif not self._is_sync_scheduled:
+                DAEMONS.submit(self._sync_later)
+                self._is_sync_scheduled = True
+
+    def _append_to_segment(self, data: bytes) -> bool:
+        """Write to the newest segment that this writer knows, and return False if that is full."""
+        if self._fd < 0:
+            self._open_newest()
+        # Only synced bytes prove that a segment is full, because others may disappear.
+        while os.fstat(self._fd).st_size >= self.segment_bytes:
+            if self._write(b"\n") >= self.segment_bytes:
+                return False
+        return not data or self._write(data) < self.segment_bytes
+
+    def _write(self, data: bytes) -> int:
+        offset = append_to_file(self._fd, data, self.folder)
+        if self._is_local:
+            self._unsynced[offset] = data
+        return offset
+
+    def _sync(self) -> None:
+        """Make the segment durable. Lines that callers have acted on must keep their places."""
+        if self._has_failed:
+            write_again(self._fd, self._unsynced, self.folder)
+        self._has_failed = self._is_local
+        sync_file(self._fd, self.folder)
+        self._has_failed = False
+        self._unsynced.clear()
+
+    def _sync_later(self) -> None:
+        """Sync until that has worked. Meanwhile `append` reports the error."""
+        while True:
+            sleep(SYNC_DELAY_S)
+            with self._lock, contextlib.suppress(OSError):
+                if self._unsynced:
+                    self._sync()
+                self._is_sync_scheduled = False
+                return
 
     def close(self) -> None:
         with self._lock:
             self._close()
             self._fd = -1
             self._number = 0
+            self._unsynced.clear()
+            self._has_failed = False
 
     def is_disk_full(self) -> bool:
         """Find out by writing, because the free space shows neither quotas nor reserved blocks."""
@@ -194,6 +249,7 @@ class LogWriter:
                     if is_newest:
                         self._fd = fd
                         self._number = number
+                        self._is_local = portable.is_on_local_disk(fd)
                         self._close = weakref.finalize(self, durable.close, fd)
                     else:
                         durable.close(fd)
@@ -359,7 +415,10 @@ class LogReader:
                     remove_tree(folder / name)
 
     def close(self, *, deletes: bool = True) -> None:
-        """Delete the log, as far as possible. Snapshots have their own links to its segments."""
+        """Delete the log or sync it, as far as possible. Snapshots have links to its segments."""
+        if not deletes and self.newest is not None:
+            with contextlib.suppress(OSError):
+                self._log.append([SYNC])
         self._log.close()
         with self._lock, contextlib.suppress(OSError):
             durable.close(self._fd)

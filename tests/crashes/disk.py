@@ -163,6 +163,12 @@ class Disk:
                 kept = chance.sample(range(blocks), chance.randrange(blocks))
                 yield State(entry.end, flushed, until, frozenset(kept))
 
+    def worst_at(self, at: int) -> State:
+        """Return the state that has only what was flushed before this log offset."""
+        numbered = enumerate(self._entries, start=1)
+        flushed = max(number for number, it in numbered if not it.data and it.end <= at)
+        return State(at, flushed, flushed)
+
     @contextlib.contextmanager
     def after(self, state: State) -> Iterator[Path]:
         """Mount the file system as it is after that power cut. Changes to it are discarded."""

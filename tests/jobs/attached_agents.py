@@ -112,13 +112,13 @@ def tasks(model, strict, lenient, kinds=KINDS):
     ]
 
 
-async def train(*urls):
+async def train(urls, kinds):
     async with new_job("job", *urls) as job:
-        groups = await job.play(1, tasks(*urls))
+        groups = await job.play(1, tasks(*urls, kinds))
     fields = "reward", "ran_again", "doubtful"
     rows = [{name: getattr(one, name) for name in fields} for [one] in groups]
-    print(json.dumps(dict(zip(KINDS, rows, strict=True))))
+    print(json.dumps(dict(zip(kinds, rows, strict=True))))
 
 
-def main():
-    asyncio.run(train(*sys.argv[1:]))
+def main(kinds=KINDS):
+    asyncio.run(train(sys.argv[1:], kinds))

@@ -374,9 +374,9 @@ class JobController(RlController):
         return self._source.group_for(prompt, super()._new_group(number, prompt))
 
     async def flush_log(self) -> None:
-        """Return once a restore would find the present state (F14)."""
+        """Return once a restore would find the present state, even after a power cut (F14)."""
         if self.log is not None:
-            await self.log.flush()
+            await self.log.sync()
 
     async def _wait_for_server(self, entry: LedgerEntry) -> str:
         await self._source.flush()
@@ -430,7 +430,8 @@ class JobController(RlController):
 
     async def run_rollout(self, server: str, request: RunRequest) -> RunReply:
         """Send a run, and the finished rollouts that its server requests for it."""
-        await self.flush_log()
+        if self.log is not None:
+            await self.log.flush()
         if self._journals and request.expect == "recovery" and (entry := self.in_flight(request)):
             send_blob = partial(cast("JobCoordinator", self.gym).send_logged, server)
             request = await self._journals.with_journal(request, entry, send_blob)

@@ -63,6 +63,11 @@ class LedgerLog:
         """Return once the log has the controller's present state. Call it outside a mutation."""
         await self._commit(())
 
+    async def sync(self) -> None:
+        """Like `flush`, for a caller whose next action outlives a power cut."""
+        await self.flush()
+        await self._plane.sync()
+
     def note_cut(self) -> None:
         """Make a snapshot's records a change of their own, so that later ones build on them."""
         self._add(even_if_equal=True)

@@ -216,7 +216,12 @@ class ProgramServerCore(RunServer[ProgramRun]):
         self._part = self._programs = saved.ProgramPart(self._rollouts)
         service = placement.service_of(settings.name)
         self._state_collector = StateCollector(
-            settings.sandbox, root_path(settings.root), service, folder, self._states
+            settings.sandbox,
+            root_path(settings.root),
+            service,
+            folder,
+            self._states,
+            row_log=settings.log,
         )
         archive = None
         if settings.keep_save_points is not None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from uuid import uuid4
 
 from quiesce.models.apis.requests import digest
+from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.saved.programs import EXTERNAL
 from quiesce.sandboxes.backends.port import Sandbox, State
 from quiesce.sandboxes.backends.scratch import LockedFolder, Scratch
@@ -32,6 +33,7 @@ class StateCollector:
     Args:
         service: The name that this server shares with its replicas.
         in_use: Returns the states that this process may still put into a snapshot.
+        row_log: The job's log, whose save points name states too.
     """
 
     def __init__(
@@ -41,8 +43,13 @@ class StateCollector:
         service: str,
         scratch: Path | None,
         in_use: Callable[[], Iterable[State]],
+        *,
+        row_log: LogSink | None,
     ) -> None:
-        self._sandbox, self._root, self._in_use = sandbox, root, in_use
+        self._sandbox = sandbox
+        self._root = root
+        self._in_use = in_use
+        self._row_log = row_log
         self._scratch = Scratch(scratch, f"states-{digest([str(root), service])[:12]}")
         self._claim: LockedFolder | None = None
         self._made_here = set[str]()  # no snapshot written elsewhere can name these states
@@ -92,6 +99,8 @@ class StateCollector:
             noted -= named | {digest(state.value) for state in self._in_use()}
             unused = sorted(noted if all_read else noted & self._made_here)
             if states := await to_daemon(_read_notes, [folder / name for name in unused]):
+                if self._row_log is not None:  # A power cut must not bring their save points back.
+                    await self._row_log.sync()
                 await self._sandbox.forget(states)
             for name in unused:
                 (folder / name).unlink()

@@ -143,7 +143,7 @@ class TerminalServer(Part[SavedTerminal]):
         self.gate = ServerGate(self, settings)
         self._recalled = RecoveryCache[SavedTerminal](self.gate, self._on_recall)
         self._collector = StateCollector(
-            self._sandbox, Path(settings.root), TERMINAL, None, self._states
+            self._sandbox, Path(settings.root), TERMINAL, None, self._states, row_log=settings.log
         )
         routes = {
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),

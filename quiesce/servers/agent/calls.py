@@ -504,6 +504,14 @@ class OutgoingCalls(CallSender):
         if self.journal_log is not None and self.journal_log.is_behind(self._run):
             self._move(entry, RETRY)
             await self.journal_log.write(self._run)
+        if self.journal_log is not None and self._outlives_power_cut(entry):
+            self._move(entry, RETRY)
+            await self.journal_log.sync()
+
+    def _outlives_power_cut(self, entry: Entry) -> bool:
+        """Return whether the call may change a session that a restore continues in (F14.1)."""
+        is_marked_step = entry.server == STEP and self._run.has_step_marks
+        return (is_marked_step or entry.server in self._router.attached) and not self._run.over
 
     def log_soon(self) -> None:
         """Log what the run has just done, for a caller that cannot wait for the log (F14.1)."""
@@ -512,7 +520,9 @@ class OutgoingCalls(CallSender):
 
     async def _log_outcome(self, entry: Entry) -> None:
         """Log a call's outcome with its times, because the event that has those comes later."""
-        if self.journal_log is None or not self.journal_log.is_behind(self._run):
+        if self.journal_log is None:
+            return
+        if not (self.journal_log.is_behind(self._run) or self._outlives_power_cut(entry)):
             return
         if (call := self._clock.calls.get(entry.number)) and not self.is_postponed(entry):
             self._run.journal.note_times(entry, call.began_s, call.at_s)

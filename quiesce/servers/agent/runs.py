@@ -326,6 +326,10 @@ class LoopRun(ServerRun):
         scheduler.has_skipped_step |= server in self.journal.revisions and self.is_behind
         self.open_step_marks()
 
+    @property
+    def has_step_marks(self) -> bool:
+        return self.scheduler.step_marks is not None and self.scheduler.step_marks.has_marks
+
     def open_step_marks(self) -> StepMarks | None:
         """Return the record of the rollout's calls that have begun, unless the run needs none."""
         scheduler = self.scheduler

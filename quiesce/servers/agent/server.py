@@ -399,6 +399,8 @@ class AgentServerCore(RunServer[LoopRun]):
         if journal_log is not None and not run.over and journal_log.lacks_own_work(run):
             # The trainer may hold this ending, and a crash must not undo it (F14.1).
             await journal_log.write(run)
+        if journal_log is not None and run.scheduler.environments and run.has_step_marks:
+            await journal_log.sync()  # A power cut must not lead back into a session that ends now.
         if run.scheduler.environments is not None and not run.over:
             await run.scheduler.environments.close()  # The job may end with this result.
         run.note_unconfirmed_sessions()

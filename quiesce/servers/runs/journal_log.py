@@ -91,7 +91,7 @@ class JournalLog:
     def __init__(self, sink: LogSink) -> None:
         self._sink = sink
         self._commit = GroupCommit(self._write)
-        self._logged = WeakKeyDictionary[ServerRun, JournalChain]()  # as far as they are durable
+        self._logged = WeakKeyDictionary[ServerRun, JournalChain]()  # as far as they are stored
         self._lifetime: asyncio.Task[object] | None = None
         self._due = WeakSet[ServerRun]()
         self._writing_due: asyncio.Task[None] | None = None
@@ -144,11 +144,15 @@ class JournalLog:
         return [run for run in runs if not run.over and self.lacks_own_work(run)]
 
     async def write(self, *runs: ServerRun) -> None:
-        """Return once the journals of these runs are durable."""
+        """Return once the log has the journals of these runs."""
         if self._lifetime is None:
             self._lifetime = asyncio.create_task(asyncio.Event().wait(), context=Context())
             LIFETIMES.add(self._lifetime)
         await self._commit(runs)
+
+    async def sync(self) -> None:
+        """Return once all that the log has survives a power cut."""
+        await self._sink.sync()
 
     async def _write(self, runs: Sequence[ServerRun]) -> None:
         if self._is_ending:
@@ -165,7 +169,7 @@ class JournalLog:
         self._logged.update(chains)
 
     def _chain_of(self, run: ServerRun) -> JournalChain:
-        """Return a copy of the run's chain, which counts only once its next line is durable."""
+        """Return a copy of the run's chain, which counts only once its next line is stored."""
         if run in self._logged:
             return copy.copy(self._logged[run])
         return JournalChain(journal_key(run.rollout_id, run.run.attempt_index))
