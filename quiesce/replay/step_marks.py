@@ -85,18 +85,18 @@ class StepMarks:
 
     def add(self, number: int) -> None:
         """Durably note that a step begins. This blocks."""
-        self._add_line(f"{number}", syncs=True)
+        self._add_line(f"{number}")
 
     def add_key(self, number: int, key: str, inputs: str) -> None:
-        """Note a step's key. If a power cut loses that, the step only counts as having none."""
-        self._add_line(f"{number}:{key}:{inputs}", syncs=False)
+        """Do the same for a step that may be repeated with this key."""
+        self._add_line(f"{number}:{key}:{inputs}")
 
-    def _add_line(self, line: str, *, syncs: bool) -> None:
+    def _add_line(self, line: str) -> None:
         with self._lock:
             if self._is_closed or self.may_lack_step:
                 return
             try:
-                Context().run(self._append, f"{line}\n".encode(), syncs=syncs)
+                Context().run(self._append, f"{line}\n".encode())
             except OSError:
                 self._is_closed = True
                 Context().run(self._remove)
@@ -155,7 +155,7 @@ class StepMarks:
         begun = {line.partition(b":")[0] for line in lines}
         return bool(lines) and ended.issuperset(begun - keyed.keys())
 
-    def _append(self, line: bytes, *, syncs: bool) -> None:
+    def _append(self, line: bytes) -> None:
         with durable.closing(durable.open_below(self._root, (FOLDER,), make_from=0)) as folder:
             if not self._exists:
                 self._exists = True
@@ -164,10 +164,10 @@ class StepMarks:
                         durable.close(durable.create_file(name, folder))
             self._write(folder, self._name, line)
             self._write(folder, self._stamps_name, _stamp(self._identity(folder), self._beginning))
-            if syncs:  # This comes last, so that a kill during it leaves no line without a stamp.
-                for name in (self._name, self._stamps_name):
-                    with durable.closing(durable.append_to(name, folder)) as file:
-                        os.fsync(file)
+            # This comes last, so that a kill during it leaves no line without a stamp.
+            for name in (self._name, self._stamps_name):
+                with durable.closing(durable.append_to(name, folder)) as file:
+                    os.fsync(file)
         _remove_old_files(self._root)
 
     @staticmethod

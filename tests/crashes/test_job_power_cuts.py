@@ -141,11 +141,11 @@ def test_an_attached_session_gets_each_call_once(disk, sample, tried):
         return turn == 2 and len(between_calls) < len(SESSIONS)
 
     def play(folder):
-        """Check the rewards, and return whether any rollout has needed a new session."""
+        """Check the rewards, and return the rollouts that have needed a new session."""
         code = f"import {attached_agents.__name__} as it; it.main({SESSIONS})"
         rows = json.loads(run("-c", code, model.url, strict, lenient, cwd=folder))
         assert {kind: row["reward"] for kind, row in rows.items()} == dict.fromkeys(SESSIONS, 1)
-        return any(row["ran_again"] for row in rows.values())
+        return {kind for kind, row in rows.items() if row["ran_again"]}
 
     with disk, Model().running() as model, served(app) as strict, served(app) as lenient:
         model.holds = note_request
@@ -159,5 +159,5 @@ def test_an_attached_session_gets_each_call_once(disk, sample, tried):
             at = max(position for position in history if position <= state.at)
             service.sessions, service.by_key = copy.deepcopy(history[at])
             with disk.after(state) as live:
-                has_run_again = play(live)
-        assert not has_run_again, "no call to a session was in flight"
+                ran_again = play(live)
+        assert ran_again == set()  # No call to a session was in flight.

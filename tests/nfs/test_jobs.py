@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from quiesce.util import portable
 from tests.fresh import REPOSITORY
 from tests.released.jobs import Recording, check_results, finish_and_check, running
 from tests.released.model import Model
@@ -55,6 +56,7 @@ def full_export():
 
 def test_the_mount_accepts_a_write_for_which_the_server_has_no_room(nfs_path):
     with (nfs_path / "file").open("wb", buffering=0) as file, full_export():
+        assert not portable.is_on_local_disk(file.fileno())  # So each turn waits for its fsync.
         assert file.write(b"lost") == 4
         with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
             os.fsync(file.fileno())

@@ -58,10 +58,10 @@ class AttachedSessions:
                 raise run.diverge(f"its session in {entry.server} belongs to an earlier run")
             if (attach := self._tools[entry.server]) is not None:
                 await self._attach(attach, entry, request)
-        if marks is not None:
+        if marks is not None and identity:
+            await asyncio.to_thread(marks.add_key, entry.number, identity, identity[:16])
+        elif marks is not None:
             await asyncio.to_thread(marks.add, entry.number)
-            if identity:
-                await asyncio.to_thread(marks.add_key, entry.number, identity, identity[:16])
 
     def after_call(self, entry: Entry, outcome: Outcome) -> None:
         """Without an `attach` function, only a new call that succeeds shows the session exists."""
