@@ -6,22 +6,17 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Iterable
-from functools import partial
-from http import HTTPStatus
 from typing import Any
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-from starlette.requests import Request
-from starlette.responses import Response
 
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.jobs.cluster.rows import Appender, view_of
 from quiesce.participants.gym.client.client import cancel_all
 from quiesce.participants.gym.client.ray_handle import RemoteActor
-from quiesce.servers.http.asgi import serve_non_http
 from quiesce.storage.parts.shared_log import LogWriter
-from quiesce.util.daemons import SerialDaemonExecutor, to_daemon
+from quiesce.util.daemons import to_daemon
 from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
 
@@ -38,7 +33,7 @@ class AppenderActor:
             max_restarts=-1,
             scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False),
             runtime_env=runtime_env,
-        ).remote(writer)
+        ).remote(writer, ray.util.get_node_ip_address())
         self._remote = RemoteActor(self.handle, "the appender")
         self._writer = writer
         self._relays: list[str] = []
@@ -76,28 +71,3 @@ class AppenderActor:
             await cancel_all([self._admitting])
         finally:
             ray.kill(self.handle)
-
-
-class AppenderApp:
-    """The appender as an ASGI app of the trainer, if no Ray actor can write the job's folder."""
-
-    def __init__(self, writer: LogWriter) -> None:
-        self._appender = Appender(writer)
-        self._thread = SerialDaemonExecutor()
-
-    def admit(self, relays: Iterable[str]) -> None:
-        self._thread.submit(self._appender.admit, list(relays))
-
-    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        if scope["type"] != "http":
-            await serve_non_http(scope, receive, send, partial(asyncio.sleep, 0))
-            return
-        batch = await Request(scope, receive).body()
-        try:
-            is_written = await asyncio.wrap_future(
-                self._thread.submit(self._appender.append, batch)
-            )
-            response = Response(status_code=HTTPStatus.OK if is_written else HTTPStatus.CONFLICT)
-        except OSError as error:
-            response = Response(str(error), HTTPStatus.INSUFFICIENT_STORAGE)
-        await response(scope, receive, send)

@@ -24,9 +24,10 @@ from quiesce.engine.engine import Engine
 from quiesce.engine.preemption import Notice, ray_drain
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.jobs.cluster import nodes
-from quiesce.jobs.cluster.appender import AppenderActor, AppenderApp
+from quiesce.jobs.cluster.appender import AppenderActor
 from quiesce.jobs.cluster.network import JobNetwork, ServerAddress
 from quiesce.jobs.cluster.relay import Relay, RelayDirectory, RelaySettings, actor_name
+from quiesce.jobs.cluster.rows import Appender
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching import loaded_code
@@ -46,7 +47,6 @@ from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
 from quiesce.participants.gym.client.ray_handle import RemoteActor
 from quiesce.participants.gym.protocol.merge import join_names
-from quiesce.servers.http.listening import serving
 from quiesce.util.daemons import to_daemon
 from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
@@ -111,7 +111,7 @@ class RayLauncher(Launcher):
         shared_root = root if cluster.shared_folder else None
         self._settings = RelaySettings(token, cluster.scratch, shared_root, variables, sys.argv)
         self._shards = list[_Shard]()
-        self._appender: AppenderActor | AppenderApp | None = None
+        self._appender: AppenderActor | Appender | None = None
         self._addresses, self._connections = (
             dict[str, ServerAddress](),
             dict[str, RelayConnection](),
@@ -136,7 +136,6 @@ class RayLauncher(Launcher):
         self._own_node = ray.get_runtime_context().get_node_id()
         writer = cast("LogDataPlane", sink).writer
         async with contextlib.AsyncExitStack() as stack:
-            url = ""  # Servers admit the trainer because it is in the table, even without a port.
             runtime_env = self._cluster.actor_options.get("runtime_env")
             self._appender = actor = AppenderActor(writer, self._own_node, runtime_env)
             stack.push_async_callback(actor.stop)
@@ -146,14 +145,15 @@ class RayLauncher(Launcher):
             else:
                 log.warning(
                     "A Ray actor on the driver's node cannot write to the job's folder, so "
-                    "rollouts wait whenever the driver is blocked. Run the driver as Ray's user, "
-                    "and in its container."
+                    "rollouts wait whenever the driver holds the GIL. Run the driver as Ray's "
+                    "user, and in its container."
                 )
-                self._appender = AppenderApp(writer)
-                app = self._network.guard(TRAINER, self._appender)
-                listener = serving(app, 0, ray.util.get_node_ip_address())
-                url = await stack.enter_async_context(listener)
-            self._addresses = {TRAINER: ServerAddress(TRAINER, url)}
+                await actor.stop()
+                self._appender = Appender(writer, ray.util.get_node_ip_address())
+                stack.callback(self._appender.close)
+                self._settings = evolve(self._settings, appender=self._appender.address())
+            # Servers admit the trainer because it is in the table, even without a port.
+            self._addresses = {TRAINER: ServerAddress(TRAINER, "")}
             try:
                 yield self
             finally:

@@ -7,12 +7,11 @@ import contextlib
 import os
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import httpx
 import ray
 from attrs import field, frozen
 
@@ -24,7 +23,6 @@ from quiesce.jobs.launching.interpreter import InterpreterSettings
 from quiesce.jobs.launching.loaded_code import LoadedFile
 from quiesce.jobs.launching.local_launcher import SupervisorProcess
 from quiesce.jobs.launching.servers import (
-    TRAINER,
     ServerContext,
     ServerSpec,
     SinkFactory,
@@ -51,7 +49,7 @@ class RelaySettings:
     Attributes:
         shared_root: The trainer's root if the nodes have it too, and otherwise None.
         argv: The trainer's command line, which its script may parse when a worker imports it.
-        appender: The handle of the `Appender`, or None if it is in the trainer's process.
+        appender: The handle of the `Appender`, or its address if it is in the trainer's process.
         queue: How policy servers open the job's TransferQueue, if it has one.
     """
 
@@ -116,10 +114,9 @@ class Relay:
             for spec in specs
         }
         unused = NodeNetwork(folder.path, relay_id, settings.token)  # A used one cannot be pickled.
-        append = self._append_in_trainer(settings.token)
-        if settings.appender is not None:
-            append = RemoteActor(settings.appender, "the appender").append
-        forwarder = rows.RowForwarder(relay_id, append)
+        appender = rows.AppenderClient(relay_id, partial(_address_of, settings.appender))
+        self._stack.callback(appender.close)
+        forwarder = rows.RowForwarder(appender.append)
         await self._stack.enter_async_context(forwarder.listening(folder.path))
         context = ServerContext(
             settings.shared_root or self._root,
@@ -140,20 +137,6 @@ class Relay:
         return ray.get_runtime_context().get_node_id(), {
             name: ServerAddress(relay_id, f"{origin}:{port}") for name, port in self._ports.items()
         }
-
-    def _append_in_trainer(self, token: str) -> Callable[[bytes], Awaitable[bool]]:
-        client = MinimalClient(self._network.transport_to(TRAINER), bearer(token))
-
-        async def append(batch: bytes) -> bool:
-            try:
-                response = await client.request("POST", placeholder_url(TRAINER), batch)
-            except httpx.TransportError:
-                return False
-            if response.status_code == httpx.codes.INSUFFICIENT_STORAGE:
-                raise OSError(response.content.decode())
-            return response.status_code == httpx.codes.OK
-
-        return append
 
     def _reserve_port(self) -> int:
         """Bind a free port without listening, so that it stays free while its server restarts."""
@@ -216,6 +199,14 @@ class Relay:
         url = placeholder_url(server) + wave.route
         response = await self._clients[server].request("POST", url, body, **wave.headers)
         return response.status_code, response.content
+
+
+async def _address_of(appender: Any) -> rows.AppenderAddress:
+    """Return where the appender listens now, or raise `Unavailable` while Ray restarts it."""
+    if isinstance(appender, rows.AppenderAddress):
+        return appender
+    address: rows.AppenderAddress = await RemoteActor(appender, "the appender").address()
+    return address
 
 
 def _claim_folder(parent: str | None, name: str) -> LockedFolder:

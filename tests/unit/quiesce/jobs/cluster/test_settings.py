@@ -21,9 +21,3 @@ def test_a_job_rejects_an_invalid_cluster_address(tmp_path, cluster):
 def test_an_invalid_option_is_named(name, value):
     with pytest.raises(ValueError, match=name):
         RayCluster(**{name: value})
-
-
-def test_write_ahead_needs_a_shared_folder_if_the_job_cannot_use_its_log(tmp_path):
-    options = {"write_ahead": True, "isolation": "shared"}
-    with pytest.raises(ValueError, match="shared_folder"):
-        Job(tmp_path, cluster="ray", agent_options=options, **JOB)
