@@ -302,5 +302,5 @@ class LogDataPlane:
     async def clear(self, partition: str, keys: Iterable[str]) -> None:
         if keys := list(keys):
             await self.catch_up()
-        for key in keys:
+        for key in self.index.rows[partition].keys() & keys:
             self.index.pop(partition, key)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterable
 from typing import Any
 
-from attrs import define, field
+import msgspec
 
 from quiesce.participants.data_plane.log_lines import (
     JOURNAL,
@@ -19,9 +19,10 @@ from quiesce.participants.data_plane.log_lines import (
 from quiesce.storage.parts.shared_log import LogSegment, OpenSegment, Place, read_lines
 
 
-@define(eq=False, weakref_slot=False)
-class LoggedRow:
+class LoggedRow(msgspec.Struct, eq=False, gc=False):
     """A reference to a row's line. The row stays on the disk as long as this object exists.
+
+    A large job has millions. They form no cycles, so the garbage collector need not visit them.
 
     Attributes:
         sources: The earlier lines that it is built from.
@@ -31,9 +32,12 @@ class LoggedRow:
 
     id: str
     summary: RowSummary
-    sources: tuple[LoggedRow, ...] = field(repr=False)
+    sources: tuple[LoggedRow, ...]
     place: Place | None
     uses: int = 0
+
+    def __repr__(self) -> str:
+        return f"LoggedRow({self.id!r}, {self.summary.key!r})"
 
     @property
     def tag(self) -> dict[str, Any]:
@@ -92,13 +96,13 @@ class RowIndex:
         self.ids = defaultdict[str, dict[str, str]](dict)
         self.live: dict[str, LoggedRow] = {}
         self.segments: dict[LogSegment, dict[LoggedRow, None]] = {}
-        self._live_bytes = Counter[LogSegment]()
+        self._live_bytes = defaultdict[LogSegment, int](int)
         self._replaced = defaultdict[tuple[str, str], list[LoggedRow]](list)
         self._changed = defaultdict[str, set[str]](set)
 
     @property
     def live_bytes(self) -> int:
-        return self._live_bytes.total()
+        return sum(self._live_bytes.values())
 
     def take_changes(self, partition: str) -> set[str]:
         """Return the keys that were put or removed since the last call."""
@@ -106,16 +110,18 @@ class RowIndex:
 
     def add_line(self, line_id: str, head: LineHead, place: Place) -> None:
         """Make a new line of the log the row of its key."""
-        if (row := self.live.get(line_id)) is not None:
+        live = self.live
+        if (row := live.get(line_id)) is not None:
             if row.place is not None:  # Its writer had an error, so the first copy may disappear.
                 row.place.segment.is_suspect = True
             self.move(row, place)
-        elif all(map(self.live.__contains__, head.sources)):
-            sources = tuple(map(self.live.__getitem__, head.sources))
+        else:
+            try:
+                sources = tuple([live[source] for source in head.sources])
+            except KeyError:  # Its rollout has ended, and the earlier turns are deleted.
+                self.pop(head.partition, head.summary.key)
+                return
             row = LoggedRow(line_id, head.summary, sources, place)
-        else:  # Its rollout has ended, and the earlier turns are deleted.
-            self.pop(head.partition, head.summary.key)
-            return
         self.put(head.partition, row)
 
     def put(self, partition: str, row: LoggedRow) -> None:

@@ -300,15 +300,16 @@ class LogReader:
         if not durable.is_linked_as(self._fd, str(self._log.folder / self._log.name / name), None):
             raise OSError(errno.EIO, "this log was deleted or replaced, so restart the job", name)
         size_bytes = os.fstat(self._fd).st_size
-        start = end = segment.file.size_bytes
-        data = _read(self._fd, start - len(self._last_nonce), size_bytes)
+        end = segment.file.size_bytes
+        skipped = len(self._last_nonce)
+        start = end - skipped
+        data = _read(self._fd, start, size_bytes)
         known = self._seen
         key = self._log.key
-        if data.startswith(self._last_nonce) and not segment.is_suspect:
-            data = data[len(self._last_nonce) :]
-        else:  # Lines were read before their fsync failed, and others may have taken their place.
+        # Lines may have been read before their fsync failed, and others may have taken their place.
+        if segment.is_suspect or not data.startswith(self._last_nonce):
             data = _read(self._fd, 0, size_bytes)
-            start = end = 0
+            start = end = skipped = 0
             segment.is_suspect = False
             segment.synced_bytes = 0
             self._rewind()
@@ -316,13 +317,13 @@ class LogReader:
             left = {(it, place.offset) for it, _, place in _intact_lines(data, segment, 0, key)}
             moved = {it for it, _ in known - left}
             known = {pair for pair in known if pair[0] not in moved}
-        for line_id, content, place in _intact_lines(data, segment, start, key):
+        for line_id, content, place in _intact_lines(data, segment, start, key, skipped):
             if (line_id, place.offset) not in known:
                 on_line(line_id, content, place)
             self._seen.add((line_id, place.offset))
             end = place.offset + place.size_bytes + 1
             self._last_nonce = data[end - start - _NONCE_CHARS - 1 : end - start]
-        self._digest.update(memoryview(data)[: end - start])
+        self._digest.update(memoryview(data)[skipped : end - start])
         segment.file = FileEntry(name, end, self._digest.hexdigest())
 
     def _rewind(self) -> None:
@@ -586,7 +587,8 @@ def _framed(lines: Iterable[bytes], key: bytes = b"") -> bytes:
     nonce = secrets.token_hex(_NONCE_CHARS // 2).encode()
     if key:
         lines = (b"%b\n%b" % (_signature(line, key), line) for line in lines)
-    return b"".join([b"\n%b %b\n" % (line, nonce) for line in lines])
+    end = b" %b\n" % nonce
+    return b"".join([piece for line in lines for piece in (b"\n", line, end)])
 
 
 def _signature(line: bytes, key: bytes) -> bytes:
@@ -598,15 +600,18 @@ def _is_signed(line: bytes, signature: bytes, key: bytes) -> bool:
 
 
 def _intact_lines(
-    data: bytes, segment: LogSegment, offset: int, key: bytes = b""
+    data: bytes, segment: LogSegment, offset: int, key: bytes = b"", start: int = 0
 ) -> Iterator[tuple[str, bytes, Place]]:
-    start = 0
-    previous = b""
+    """Yield the lines from `start` on. `offset` is that of the data in its segment."""
+    previous = start
     while (stop := data.find(b"\n", start)) >= 0:
-        line = data[start:stop]
-        if (content := _checked(line)) and _is_signed(line, previous, key):
-            yield id_of(line), content, Place(segment, offset + start, len(line))
-        previous = line
+        if stop - start > _ID_CHARS + _NONCE_CHARS + 2:
+            content = data[start + _ID_CHARS + 1 : stop - _NONCE_CHARS - 1]
+            line_id = _digest(content)
+            is_signed = not key or _is_signed(line_id, data[previous : max(0, start - 1)], key)
+            if is_signed and data.startswith(line_id, start):
+                yield line_id.decode(), content, Place(segment, offset + start, stop - start)
+        previous = start
         start = stop + 1
 
 
