@@ -76,6 +76,9 @@ class Node(Host):
     def servers(self):
         return {name for name in self.processes().values() if "/" in name}
 
+    def runs(self, name_prefix):
+        return any(name.startswith(name_prefix) for name in self.processes().values())
+
     def signal(self, name_prefix, number):
         pids = [pid for pid, name in self.processes().items() if name.startswith(name_prefix)]
         assert pids, self.processes()

@@ -7,7 +7,7 @@ from tests.jobs.model import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
-# The prompts are long, so that servers write segments, which snapshots share.
+# The prompts are long, so that the log has several objects in the bucket.
 TASKS = [{"name": f"{number} " + "word " * 6000, "turns": 10} for number in range(9)]
 ROLLOUTS = 2 * len(TASKS)
 
@@ -58,5 +58,5 @@ def test_the_samples_equal_those_of_an_undisturbed_job(cluster, model):
     trainer = Trainer(cluster, "disturbed", model, f"{bucket}, workers=2")
     trainer.call(f"play({TASKS})")
     assert trainer.call("played()") == undisturbed
-    assert all(model.calls[call] == count for call, count in saved)
+    assert [call for call, count in saved if model.calls[call] != count] == []
     assert trainer.finish() == 0

@@ -10,11 +10,12 @@ import httpx
 import pytest
 
 from quiesce.jobs.launching import loaded_code
+from quiesce.rollouts import read
 from tests.cluster_jobs.nodes import APPENDER, GCS_PORT, RELAY, Trainer
 from tests.fresh import REPOSITORY
 from tests.jobs.agents import TOOL
 from tests.jobs.model import wait_until
-from tests.jobs.support import WRITING_AHEAD, expected, tasks_of
+from tests.jobs.support import expected, tasks_of, wait_until_gone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -55,6 +56,12 @@ def play_the_rest(trainer, model):
     assert not [turn for _, turn in model.repeated if turn < 2]
 
 
+def kill(trainer, cluster, model):
+    trainer.send("crash()")
+    trainer.wait()
+    wait_until(lambda: not (cluster.servers() or model.held))
+
+
 def test_the_job_survives_killed_relays_during_a_step_and_a_weight_update(cluster, model, start):
     play_two_turns(trainer := start(), model)
     for node in cluster.nodes:
@@ -68,12 +75,11 @@ def test_the_job_survives_killed_relays_during_a_step_and_a_weight_update(cluste
     trainer.call(f"play({tasks_of(2, 4)})")
     assert {v for sample in trainer.call("played()") for v in sample["policy_version"]} == {1}
     assert trainer.finish() == 0
-    assert not list(trainer.root.glob(".transfer/*"))
 
 
 def test_turns_continue_while_the_trainer_holds_the_gil(model, start):
     model.holds = lambda _, turn: turn >= 1
-    trainer = start("workers=2, config={'snapshot_attempt_interval_s': 1e4}")
+    trainer = start()
     trainer.call(f"play({TASKS})")
     wait_until(lambda: len(model.held) == len(RESULTS))
     assert trainer.call("hold_gil()") == "holding"
@@ -83,9 +89,9 @@ def test_turns_continue_while_the_trainer_holds_the_gil(model, start):
     play_the_rest(trainer, model)
 
 
-def test_tokens_go_to_the_trainer_if_ray_cannot_use_its_folder(model, start):
+def test_the_trainer_writes_the_log_if_ray_cannot_use_its_folder(cluster, model, start):
     play_two_turns(trainer := start("**as_another_user(workers=2)"), model)
-    assert not (trainer.root / ".rows").exists()
+    wait_until(lambda: not cluster.head.runs(APPENDER))
     play_the_rest(trainer, model)
 
 
@@ -175,11 +181,9 @@ def test_a_program_gets_its_large_file_back(store, cluster, model, start, tmp_pa
     model.holds = lambda _, turn: turn >= 2
     (trainer := start(options)).call(f"play({TASKS[:1]})")
     wait_until(lambda: trainer.call("save()") == [2])
-    connections = "job._runtime.launcher._connections.values()"
-    wait_until(lambda: store == "disk" or trainer.call(f"all(it.uploads for it in {connections})"))
     assert trainer.finish() == 0
-    files = max(trainer.root.glob("snapshot_*")).glob("gym/agent/*/*/*.log")
-    assert any(file.stat().st_size > 40_000_000 for file in files) == (store == "disk")
+    if store == "bucket":
+        shutil.rmtree(trainer.root)
 
     wait_until(lambda: not model.held)
     model.release()
@@ -189,52 +193,55 @@ def test_a_program_gets_its_large_file_back(store, cluster, model, start, tmp_pa
     assert not model.repeated
 
 
-def test_a_blocked_workers_part_is_carried_although_only_the_bucket_has_it(cluster, model, start):
-    options = f"agent=agent_with_large_journal, workers=2, {cluster.start_bucket('carried')}"
-    trainer = start(options)  # Its first save lets the relays find the bucket.
-    connections = "job._runtime.launcher._connections.values()"
-    wait_until(lambda: trainer.call(f"all(it.uploads for it in {connections})"))
-    play_two_turns(trainer, model)
-
+def test_a_bucket_has_the_rollouts_of_a_worker_that_was_blocked_in_a_save(cluster, model, start):
+    options = f"workers=2, {cluster.start_bucket('blocked')}"
+    model.holds = lambda _, turn: turn >= 2
+    (trainer := start(options)).call(f"play({TASKS})")
+    wait_until(lambda: len(model.held) == len(RESULTS))
     cluster.node_of("agent/1").signal("agent/1", signal.SIGSTOP)
-    wait_until(lambda: trainer.call("save_and_list_carried()") == ["agent/1"])
-    trainer.send("crash()")
-    trainer.wait()
-    wait_until(lambda: not (cluster.servers() or model.held))
+    assert trainer.call("save()") == [2] * len(RESULTS)
+    kill(trainer, cluster, model)
 
     shutil.rmtree(trainer.root)
-    trainer = start(options)
-    trainer.call(f"play({TASKS})")
+    (trainer := start(options)).call(f"play({TASKS})")
     play_the_rest(trainer, model)
 
 
-def test_a_job_that_writes_ahead_needs_no_shared_folder_to_keep_its_turns(cluster, model, start):
-    options = f"workers=2, **{WRITING_AHEAD}"
-    model.holds = lambda _, turn: turn >= 2
-    trainer = start(options)
-    trainer.call(f"play({TASKS})")
-    wait_until(lambda: len(model.held) == len(RESULTS))
-    trainer.send("crash()")
-    trainer.wait()
-    wait_until(lambda: not (cluster.servers() or model.held))
+def test_kills_repeat_no_finished_reply_without_a_shared_folder(cluster, model, start, worker):
+    """Each kill comes after a turn that no snapshot has. The node's disk goes with its relay."""
 
-    trainer = start(options)
-    trainer.call(f"play({TASKS})")
+    def play_until(last_turn):
+        model.holds = lambda _, turn: turn >= last_turn
+        wait_until(lambda: sum(turn == last_turn for _, turn in [*model.held]) == len(RESULTS))
+
+    model.holds = lambda *_: True
+    (trainer := start()).call(f"play({TASKS})")
+    snapshots = set(trainer.root.glob("snapshot_*"))
+    play_until(1)
+    servers = [pid for pid, name in worker.processes().items() if "/" in name]
+    requests = len(model.requests)
+    worker.signal(RELAY, signal.SIGKILL)
+    wait_until_gone(servers)
+    wait_until(lambda: len(model.requests) > requests)  # Their calls in flight are sent again.
+    play_until(2)
+    assert set(trainer.root.glob("snapshot_*")) == snapshots
+    kill(trainer, cluster, model)
+
+    (trainer := start()).call(f"play({TASKS})")
+    play_until(3)
+    cluster.head.signal(APPENDER, signal.SIGKILL)
+    kill(trainer, cluster, model)
+
+    (trainer := start()).call(f"play({TASKS})")
     play_the_rest(trainer, model)
+    assert sorted(model.calls.values()) == [1] * 4 * len(RESULTS)
 
 
-def test_servers_can_write_to_a_shared_folder_instead(model, start, tmp_path, worker):
+def test_a_job_with_a_shared_folder_survives_a_killed_relay(model, start, tmp_path, worker):
     cluster = "quiesce.RayCluster(shared_folder=True, cpus_per_worker=0.5)"
-    options = "agent_options={'write_ahead': True}, config={'snapshot_attempt_interval_s': 1e4}"
-    model.holds = lambda _, turn: turn >= 2
-    trainer = start(f"folder='{tmp_path}', cluster={cluster}, workers=2, {options}")
-    trainer.call(f"play({TASKS})")
-    wait_until(lambda: len(model.held) == len(RESULTS))
+    play_two_turns(trainer := start(f"folder='{tmp_path}', cluster={cluster}, workers=2"), model)
     worker.signal(RELAY, signal.SIGKILL)
     play_the_rest(trainer, model)
-    while not list(tmp_path.glob("snapshot_*/gym/agent/agent/1/*")):  # It may still be restarting.
-        trainer.call("save()")
-    assert not (tmp_path / ".transfer").exists()
 
 
 def test_a_module_missing_on_the_nodes_is_reported_at_startup(cluster, start):
@@ -244,7 +251,7 @@ def test_a_module_missing_on_the_nodes_is_reported_at_startup(cluster, start):
     assert "runtime_env" in error
 
 
-def test_the_kuberay_example_saves_when_every_node_gets_sigterm(cluster, model):
+def test_the_kuberay_example_saves_when_every_node_gets_sigterm(cluster, model, tmp_path):
     """This test comes last, because it ends the cluster."""
     shutil.copytree(REPOSITORY / "examples/launchers", cluster.head.disk / "app")
     model.holds = lambda _, turn: turn >= 2
@@ -254,6 +261,6 @@ def test_the_kuberay_example_saves_when_every_node_gets_sigterm(cluster, model):
     for node in cluster.nodes:
         node.terminate_ray()
     assert trainer.wait() != 0
-    journals = cluster.head.disk.glob("data/rollouts/snapshot_*/gym/agent/*/*/*.log")
-    lines = [line for file in journals for line in file.read_text().splitlines() if line[0] != "#"]
-    assert len({json.loads(line)["rollout_id"] for line in lines}) == 4
+    rollouts = read(shutil.copytree(cluster.head.disk / "data/rollouts", tmp_path / "copy"))
+    assert [it.turns for it in rollouts if not it.finished] == [2] * 4
+    assert list((tmp_path / "copy").glob("snapshot_*/data_plane/journal_lines*"))  # not only a tail

@@ -7,7 +7,6 @@ import asyncio
 import ctypes
 import inspect
 import json
-import secrets
 import signal
 import sys
 import threading
@@ -18,7 +17,6 @@ import ray
 import workload
 
 import quiesce
-from quiesce.gym import step
 from quiesce.jobs.cluster import appender
 from quiesce.util.daemons import to_daemon
 
@@ -39,16 +37,6 @@ async def agent(task):
     return await agents.add_up(task, model=f"{MODEL}/v1")
 
 
-@step
-async def read_large_file():
-    return secrets.token_hex(1 << 19)
-
-
-async def agent_with_large_journal(task):
-    await read_large_file()
-    return await agent(task)
-
-
 def samples(groups):
     """Return everything that a trainer receives, except the columns that record restores."""
     return [
@@ -59,7 +47,7 @@ def samples(groups):
     ]
 
 
-async def unfinished_turns(root):
+def unfinished_turns(root):
     return [it.turns for it in quiesce.rollouts.read(root) if not it.finished]
 
 
@@ -93,16 +81,11 @@ class Commands:
         return samples(await self.job.evaluate(tasks))
 
     async def save(self):
-        """Save until a snapshot has every rollout, and return their turns."""
-        while True:
-            outcome = await self.job.save()
-            if isinstance(outcome, quiesce.Saved) and not outcome.left_out:
-                return await self.job._runtime.launcher.read(self.job.engine, unfinished_turns)
+        """Return the turns of the unfinished rollouts, once a snapshot has at least those."""
+        turns = await to_daemon(unfinished_turns, self.job._runtime.root)
+        while not isinstance(await self.job.save(), quiesce.Saved):  # noqa: ASYNC110
             await asyncio.sleep(0.5)
-
-    async def save_and_list_carried(self):
-        outcome = await self.job.save()
-        return isinstance(outcome, quiesce.Saved) and [*outcome.facts["gym"].get("carried", ())]
+        return turns
 
     async def update_weights(self):
         """Reply inside the pause, and end it at the next line of input."""

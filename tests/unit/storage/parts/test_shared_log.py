@@ -140,7 +140,7 @@ def test_an_unreadable_block_costs_only_its_lines(tmp_path, monkeypatch):
 batches = st.lists(st.sampled_from([b"a", b"b", b"c", b"d" * 150]), min_size=1, max_size=3)
 
 
-@mock.patch.object(portable, "is_on_local_disk", lambda _: False)
+@mock.patch.object(portable, "is_on_local_disk", mock.Mock(return_value=False))
 @given(st.lists(st.tuples(st.integers(0, 1), batches, st.none() | st.integers(0, 100))))
 @example([(0, [b"a", b"b"], 0), (0, [b"c", b"b"], None)])
 @example([(0, [b"a", b"a"], 0), (0, [b"a"], None)])
