@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import statistics
 from collections.abc import Iterable
 from pathlib import Path
@@ -10,41 +9,18 @@ from typing import Protocol
 
 from attrs import frozen
 
-from benchmarks.measure import Stretch, cpu_s_of, file_sizes, timed
+from benchmarks.measure import Stretch, file_sizes, timed
 from quiesce import (
     Anchor,
-    Attempt,
     Config,
     Engine,
     FolderStore,
-    Participant,
-    Restore,
     Saved,
 )
 from quiesce.gym import Gym
 from quiesce.participants.gym.client.actor import GymCoordinator
 
 MS = 1000
-
-
-class Stopwatch(Participant):
-    """Measures the CPU time that this process uses during a pause.
-
-    Add other process ids to `cpu_s` to measure them too. It is the first participant to pause and
-    the last to resume.
-    """
-
-    name, calls = "stopwatch", frozenset({"gym"})
-
-    def __init__(self) -> None:
-        self.cpu_s = {os.getpid(): 0.0}
-        self._begun_s = self.cpu_s
-
-    async def pause(self, _: Attempt) -> None:
-        self._begun_s = {pid: cpu_s_of(pid) for pid in self.cpu_s}
-
-    async def resume(self, _: Attempt | Restore) -> None:
-        self.cpu_s = {pid: cpu_s_of(pid) - begun_s for pid, begun_s in self._begun_s.items()}
 
 
 @frozen

@@ -1,216 +1,159 @@
 """A real trainer that saves simulated nodes, each with an agent, a policy server and a tool.
 
-The engine, coordinator, controller, data plane and store are the product's, and run in real time.
-Relays and servers are replaced by their responses, which arrive after a calculated delay. The
-tokens of their turns are appended to the real row log.
+The engine, coordinator, controller, data plane and store are a job's own, and run in real time.
+Relays and servers are replaced by their responses, which arrive after a calculated delay. The lines
+of their turns are appended to the real row log.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
+import contextlib
 import math
 import os
 import pickle
 import time
-import zlib
-from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import Self
 from unittest.mock import patch
 
 import httpx
 import msgspec
-from attrs import frozen
 
-from benchmarks.workload import Script, Shape
-from quiesce import Attempt, Engine, FolderStore, Participant, Saved
-from quiesce.fsm.ports.store import FileEntry
+from benchmarks.measure import timed
+from quiesce import FolderStore, Saved
 from quiesce.fsm.tables import hold
-from quiesce.jobs.cluster.parts import ClusterGym
-from quiesce.jobs.launching.servers import placeholder_url, server_at
-from quiesce.jobs.lifecycle.runtime import config_of
-from quiesce.participants.controller.controller import RlController
+from quiesce.jobs.launching.launcher import Launcher
+from quiesce.jobs.launching.servers import ServerSpec, placeholder_url, server_at
+from quiesce.jobs.lifecycle.runtime import BACKEND, Runtime, config_of
+from quiesce.jobs.playing.controllers import (
+    ControllerSettings,
+    JobController,
+    ResultSink,
+    TaskSource,
+)
 from quiesce.participants.controller.loader import ListLoader
-from quiesce.participants.controller.participant import Controller
-from quiesce.participants.data_plane.barrier import AsyncBarrier
-from quiesce.participants.data_plane.log_lines import LineEncoder
+from quiesce.participants.data_plane.log_lines import JOURNAL, LineEncoder, json_line
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import GENERATED, PROMPT
-from quiesce.participants.data_plane.plane import CAPTURE, Row
-from quiesce.participants.gym.client.actor import GymCoordinator
+from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.fan_out import BRANCHES, FanOut, Responses, Wave
-from quiesce.participants.gym.protocol import placement, recovery, wire
+from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
+from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol.log_keys import journal_key, session_key
+from quiesce.storage.parts.shared_log import id_of
 
-LATENCY_S, FSYNC_S = 0.001, 0.01
-ROLLOUTS_PER_NODE, GROUP_SIZE, TURNS = 100, 10, 2
-FSYNCS = {"precopy": 1, "sync": 2}  # how many a server makes in a row, by operation
-PHASES = {"prepare": hold.CLOSING, "drain": hold.HELD, "capture": hold.COMMITTED}
-PHASES["renew"] = hold.COMMITTED
+LATENCY_S = 0.001
+RAY_CALL_S = 0.001
+FSYNC_S = 0.01
+ROLLOUTS_PER_NODE = 100
+GROUP_SIZE = 10
 KINDS: tuple[wire.Kind, ...] = ("agent", "policy", "resource")
-_SCRIPT = Script(Shape(), 0)
-FULL_TURN = {
-    PROMPT: _SCRIPT.observed_ids(0),
-    GENERATED: _SCRIPT.generated_ids(0),
-    "logprobs": _SCRIPT.logprobs(0),
-}
-# A save reads no row that an earlier one has, so the turns before the first save can be short.
-SHORT_TURN = {PROMPT: [1] * 8, GENERATED: [2] * 8}
+SHORT_TURN = {PROMPT: [1] * 8, GENERATED: [2] * 8}  # A save reads no row.
 
 
-@frozen
-class Costs:
-    """CPU costs in seconds.
-
-    Attributes:
-        call_s: What one call to a relay costs its caller.
-        relay_s: What one request costs a relay.
-        server_s: What one request costs a server.
-    """
-
-    call_s: float
-    relay_s: float
-    server_s: float
-
-    def branch_s(self, nodes: int, requests: int) -> float:
-        """Return how long a relay takes to answer for `nodes` nodes, with `requests` on each.
-
-        Receiving a call costs as much as making one. A relay calls its branches first, and serves
-        its own node while it waits for them.
-        """
-        calls_s = 2 * LATENCY_S + (1 + min(nodes - 1, BRANCHES)) * self.call_s
-        if nodes == 1:
-            return calls_s + requests * self.relay_s + self.server_s
-        return calls_s + self.branch_s(math.ceil((nodes - 1) / BRANCHES), requests)
+def _branch_s(nodes: int) -> float:
+    """Return how long a relay takes to respond for so many nodes."""
+    calls_s = 2 * LATENCY_S + (1 + min(nodes - 1, BRANCHES)) * RAY_CALL_S
+    return calls_s + (_branch_s(math.ceil((nodes - 1) / BRANCHES)) if nodes > 1 else 0.0)
 
 
-def _home(rollout_id: str, replicas: Sequence[str]) -> str:
-    """Stands in for rendezvous hashing, which a real job does when it starts a rollout."""
-    return replicas[zlib.crc32(rollout_id.encode()) % len(replicas)]
+class Nodes(Launcher):
+    """Simulates the responses of a job's relays and servers."""
 
+    def __init__(self, count: int) -> None:
+        self.specs = [ServerSpec(kind, f"{kind}/{n}", b"") for kind in KINDS for n in range(count)]
+        self._kinds = {spec.name: spec.kind for spec in self.specs}
+        settings = CoordinatorSettings(
+            servers=[GymServer(it.kind, it.name, placeholder_url(it.name)) for it in self.specs],
+            token="simulated",
+            transport=httpx.MockTransport(self._respond_directly),
+            fan_out=FanOut(lambda server: server.partition("/")[2], self._forward),
+        )
+        self.gym = JobCoordinator(settings)
 
-class Nodes(Participant):
-    """Simulates the servers' responses. As a participant, it plays turns after the precopy."""
+    @contextlib.asynccontextmanager
+    async def connected(self, _: object) -> AsyncIterator[Self]:
+        try:
+            yield self
+        finally:
+            await self.gym.close()
 
-    name = "nodes"
+    async def start(self) -> None:
+        pass
 
-    def __init__(self, count: int, costs: Costs, plane: LogDataPlane) -> None:
-        self._costs, self._plane = costs, plane
-        names = [(kind, f"{kind}/{number}") for kind in KINDS for number in range(count)]
-        self.servers = {name: GymServer(kind, name, placeholder_url(name)) for kind, name in names}
-        self._services = placement.services(self.servers)
-        self.agent_of: dict[str, str] = {}
-        self._rows = defaultdict[str, tuple[str, ...]](tuple)
-        self._unreported = defaultdict[str, dict[str, None]](dict)
-
-    def take_turns(self, rollouts: Sequence[str], row: Row) -> None:
-        lines = []
-        for name in rollouts:
-            key = f"{name}/call-{len(self._rows[name]) + 1}"
-            self._rows[name] += (key,)
-            line, _ = LineEncoder().encode(CAPTURE, key, row, {})
-            lines.append(line)
-            homes = [_home(name, self._services[kind]) for kind in ("policy", "resource")]
-            for server in (self.agent_of[name], *homes):
-                self._unreported[server][name] = None
-        self._plane.writer.append(lines)
-
-    async def pause(self, attempt: Attempt) -> None:
-        began_s = time.perf_counter()
-        self.take_turns(list(self.agent_of)[attempt.fence.sequence % 100 :: 100], FULL_TURN)
-        self.playing_s = time.perf_counter() - began_s
-
-    async def forward(self, _relay: str, wave: Wave) -> Responses:
+    async def _forward(self, _relay: str, wave: Wave) -> Responses:
         """Respond when the first relay of the wave would."""
-        costs, operation = self._costs, wave.route.rpartition("/")[2]
-        busy_until_s = time.thread_time() + costs.call_s
-        while time.thread_time() < busy_until_s:
-            pass
         pickle.dumps(wave)
-        delay_s = costs.branch_s(len(wave.bodies), len(wave.bodies[0][1]))
-        await asyncio.sleep(delay_s + FSYNCS.get(operation, 0) * FSYNC_S)
-        return {
-            server: (200, self._respond(server, operation, body))
-            for _, bodies in wave.bodies
-            for server, body in bodies.items()
-        }
+        await asyncio.sleep(_branch_s(len(wave.bodies)))
+        report = _report()
+        return {server: (200, report) for _, bodies in wave.bodies for server in bodies}
 
-    def respond_directly(self, request: httpx.Request) -> httpx.Response:
-        """Answer the requests that do not go through relays."""
-        server, operation = self.servers[server_at(request.url)], request.url.path.split("/")[-1]
+    def _respond_directly(self, request: httpx.Request) -> httpx.Response:
         if request.url.path == recovery.LINKS:
             return httpx.Response(200, json={"unreachable": []})
         if request.method == "POST":
-            body = self._respond(server.name, operation, request.content)
-        else:
-            facts = wire.Capabilities(
-                1, server.kind, server.name, "export", "per_session", 1, hold.OPEN, "1", 0
-            )
-            body = msgspec.json.encode(facts)
-        return httpx.Response(200, content=body)
-
-    def _respond(self, server: str, operation: str, body: bytes) -> bytes:
-        request = msgspec.json.decode(body, type=wire.Precopy)
-        fields: dict[str, Any] = {"can_capture": True, "has_ledger": True}
-        if operation in ("precopy", "capture"):
-            rows = {name: self._rows[name] for name in self._unreported.pop(server, ())}
-            fields["delta"] = wire.Delta(request.known, f"{request.known}+")
-            if self.servers[server].kind == "resource":
-                fields["revisions"] = {name: len(keys) for name, keys in rows.items()}
-            else:
-                fields["rows"] = rows
-            if self.servers[server].kind == "agent":
-                fields["continuations"] = tuple(
-                    wire.Continuation(
-                        1, name, 0, name, f"call-{len(keys)}", {"resource": len(keys)}
-                    )
-                    for name, keys in rows.items()
-                )
-        elif operation == "sync":
-            folder = placement.part_folder(self.servers[server].kind, server)
-            digest = hashlib.sha256().hexdigest()
-            fields["files"] = tuple(FileEntry(f"{folder}/{n}.jsonl", 0, digest) for n in "abc")
-        phase = PHASES.get(operation, hold.OPEN)
-        report = wire.Report(phase, request.fence, instance="1", **fields)
-        return msgspec.json.encode(report.to_wire())
+            return httpx.Response(200, content=_report())
+        name = server_at(request.url)
+        facts = wire.Capabilities(
+            1, self._kinds[name], name, "export", "per_session", 1, hold.OPEN, "1", 0
+        )
+        return httpx.Response(200, content=msgspec.json.encode(facts))
 
 
-async def simulate(root: Path, count: int, costs: Costs, repeats: int) -> list[tuple[float, float]]:
-    """Return the pause and the whole duration of each save after the first, in seconds."""
+def _report() -> bytes:
+    return msgspec.json.encode(wire.Report(hold.OPEN, instance="1").to_wire())
+
+
+def _take_turns(plane: LogDataPlane, journals: dict[str, list[str]], turn: int) -> None:
+    """Append a turn's lines for each rollout. `journals` has the id of its journal's last line."""
+    for name, bases in journals.items():
+        row, _ = LineEncoder().encode(CAPTURE, f"{name}/call-{turn}", SHORT_TURN, {})
+        journal = json_line(JOURNAL, journal_key(name, 0), b"%d" % turn, bases)
+        session = json_line(JOURNAL, session_key(name, 0, "resource"), b"%d" % turn)
+        plane.writer.append([row, journal, session])
+        journals[name] = [id_of(journal)]
+
+
+async def simulate(root: Path, count: int, repeats: int) -> list[tuple[float, float]]:
+    """Return the seconds of each save after the first, and those of logging the ledger then."""
+    nodes = Nodes(count)
     plane = LogDataPlane(root)
-    barrier = AsyncBarrier()
-    saves = []
-    nodes = Nodes(count, costs, plane)
-    gym = GymCoordinator(
-        nodes.servers.values(), None, transport=httpx.MockTransport(nodes.respond_directly),
-        fan_out=FanOut(lambda server: server.partition("/")[2], nodes.forward),
-    )  # fmt: skip
-    loader = ListLoader([{}] * (count * ROLLOUTS_PER_NODE // GROUP_SIZE))
-    rl = RlController(plane, barrier, gym, loader, group_size=GROUP_SIZE)
-    with (
-        patch.object(os, "fsync", lambda _: time.sleep(FSYNC_S)),
-        patch.object(placement, "home", _home),
-    ):
-        store = FolderStore(root)
-        store.reported_parts = frozenset({ClusterGym.name})
-        parts = [ClusterGym(gym), LogPart(plane), Controller(rl), nodes]
-        engine = Engine(config_of(None), store, parts, barrier=barrier)
-        while await rl.draw():
-            pass
-        async with rl.mutation("dispatch") as permit:
-            for name in list(rl.ledger.unsent()):
-                nodes.agent_of[name] = rl.ledger.dispatch(permit, name).server
-        await engine.open()
-        nodes.take_turns([*nodes.agent_of] * TURNS, SHORT_TURN)
-        for _ in range(1 + repeats):
-            began_s, saved = time.perf_counter(), await engine.save()
-            if not isinstance(saved, Saved) or saved.left_out or "recover" in saved.facts["gym"]:
-                raise RuntimeError(f"A simulated save did not save every rollout: {saved}")
-            saves.append((saved.pause_s - nodes.playing_s, time.perf_counter() - began_s))
-        await engine.close()
-    await gym.close()
-    await plane.close()
-    return saves[1:]
+    token = BACKEND.set(lambda *_: (nodes, LogPart(plane)))
+    runtime = Runtime(FolderStore(root), nodes.specs, config_of(None))
+    BACKEND.reset(token)
+    results = []
+    with patch.object(os, "fsync", lambda _: time.sleep(FSYNC_S)):
+        async with runtime:
+            source = TaskSource(ListLoader([{}] * (count * ROLLOUTS_PER_NODE // GROUP_SIZE)))
+            rl = JobController(
+                plane,
+                runtime.barrier,
+                nodes.gym,
+                source=source,
+                sink=ResultSink(),
+                settings=ControllerSettings(group_size=GROUP_SIZE),
+            )
+            assert rl.log is not None
+            engine = await runtime.open(rl)
+            engine.listen(rl.log.note_outcome)
+            while await rl.draw():
+                pass
+            journals: dict[str, list[str]] = {name: [] for name in rl.ledger.unsent()}
+            async with rl.mutation("dispatch") as permit:
+                for name in journals:
+                    rl.ledger.dispatch(permit, name)
+            for turn in range(1, repeats + 2):
+                _take_turns(plane, journals, turn)
+                await plane.catch_up()  # A job does that whenever a rollout ends.
+                with timed() as saving:
+                    saved = await engine.save()
+                if not isinstance(saved, Saved) or saved.left_out:
+                    raise RuntimeError(f"A simulated save did not save every rollout: {saved}")
+                with timed() as logging:
+                    await rl.log.flush()
+                results.append((saving.took_s, logging.took_s))
+    return results[1:]

@@ -82,20 +82,17 @@ LAYOUTS = {
             *("CPU ms per turn", "recovery CPU s"),
         ),
     ),
-    "cluster": Layout(
-        "Real servers under four relays hold 1,000 short rollouts. They all share this machine's "
-        "cores, which lengthens the pause.",
-        ("servers", "pause ms", "servers' CPU ms in it"),
-    ),
     "simulated nodes": Layout(
-        "Simulated nodes respond after a delay that is calculated from those servers' CPU time, "
-        "with 1 ms of latency each way and fsyncs of 10 ms. The trainer and its row log are real.",
-        ("nodes", "rollouts", "pause ms", "whole save ms"),
+        "Simulated nodes respond through the tree of relays, with 1 ms for each Ray call and each "
+        "way over the network. The trainer and its row log are real, with fsyncs of 10 ms.",
+        ("nodes", "rollouts", "save ms", "ledger line ms"),
     ),
     "saturation": Layout(
         "On {nodes:,} nodes, each of these processes would fill a core at `turns a second` in the "
         "whole job. That is extrapolated from {rollouts} rollouts of the reference job on two "
-        "relays, with saves and less what an idle job uses.",
+        "relays, less what an idle job uses. A turn has {lines:.2g} lines and {kb:.2g} kB. For the "
+        "appender and the trainer's reading, those lines arrive on {nodes:,} connections, in "
+        "batches of {batch}: what a node collects in {wait_ms} ms.",
         ("process", "count", "ms a turn", "turns a second"),
     ),
 }
