@@ -23,6 +23,7 @@ from attrs import frozen
 from tests.kills.forkserver import end_with
 
 _HEAD = struct.Struct("<QQ")  # Offset and length. A flush has length 0.
+REFUSED = b"a bad block"  # A write with these bytes fails while the file LOG.failing exists.
 
 
 @frozen
@@ -70,6 +71,8 @@ def serve(image: str, log: str, disk: str) -> None:
             return os.pread(self.image, size, offset)
 
         def write(self, path: str, data: bytes, offset: int, fh: int) -> int:
+            if REFUSED in data and os.path.exists(f"{log}.failing"):
+                raise mfusepy.FuseOSError(errno.EIO)
             os.pwrite(self.image, data, offset)
             self._note(offset, data)
             return len(data)

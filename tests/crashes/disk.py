@@ -137,6 +137,16 @@ class Disk:
         """Return the log's size. Every write so far lies before this offset."""
         return self._log.stat().st_size
 
+    @contextlib.contextmanager
+    def failing(self) -> Iterator[None]:
+        """Fail the writes that contain `REFUSED`, so that the file system's own still succeed."""
+        flag = self._log.with_suffix(".failing")
+        flag.touch()
+        try:
+            yield
+        finally:
+            flag.unlink()
+
     def unplug(self) -> None:
         self._unmount()
         self._unmount()
