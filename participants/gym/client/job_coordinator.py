@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from itertools import cycle
+from itertools import cycle, filterfalse
 
 import httpx
 from attrs import field, frozen
@@ -25,6 +25,7 @@ from quiesce.participants.gym.protocol import recovery, wire
 COMPARE_TIMEOUT_S = 0.5
 BACKLOG_TIMEOUT_S = 20.0
 POLICY_TRIES = 20
+SYNC_RELAY_SHARE = 0.75  # A server may take half of its time to save its sandboxes.
 
 
 @frozen(kw_only=True)
@@ -85,7 +86,11 @@ class JobCoordinator(GymCoordinator):
 
         async def sync_all() -> None:
             servers = self._liveness.members(message.fence if is_save else None)
-            calls = {name: sync(server) for name, server in servers.items()}
+            messages = dict.fromkeys(filterfalse(self._liveness.is_silent, servers), message)
+            wait_s = SYNC_RELAY_SHARE * message.timeout_s
+            relayed = await self._client.relay(recovery.SYNC_LOG, messages, wait_s)
+            self._synced |= relayed
+            calls = {name: sync(server) for name, server in servers.items() if name not in relayed}
             for refusal in (await gather_refusals(calls)).values():
                 raise refusal
 
