@@ -48,7 +48,7 @@ class LocalJob(LocalRollouts):
         config: EngineConfig | None = None,
         *,
         catch_up_timeout_s: Duration = "30m",
-        write_ahead: bool = False,
+        write_ahead: bool = True,
         keep_rollouts: Path | str | None = None,
         record_requests: bool = True,
         if_diverged: IfDiverged = "start_over",
@@ -108,6 +108,8 @@ class LocalJob(LocalRollouts):
                     anchor=lambda older: older.step <= step, if_diverged=choice
                 )
             self.saved(step)
+            if self._log_access is not None and self._log_access.uploader_of is not None:
+                await self.engine.save()  # A bucket gets only the log that a snapshot names.
             async with self.engine.running():
                 yield step
             # Without this save, the last snapshot lists finished rollouts as running.

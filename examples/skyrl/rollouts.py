@@ -40,7 +40,7 @@ class Trainer(FullyAsyncRayPPOTrainer):
         if self.resume_mode is not ResumeMode.LATEST:
             raise ValueError("Set trainer.resume_mode=latest. The snapshot selects the checkpoint.")
         self.folder, self.loop = Path(self.cfg.trainer.ckpt_path), asyncio.get_running_loop()
-        self.job = LocalJob(self.folder / "snapshots", self.checkpoints, write_ahead=True)
+        self.job = LocalJob(self.folder / "snapshots", self.checkpoints)
         self.dispatch = Proxy(of=self.dispatch, save_weights_for_sampler=self.sync_weights)
         self.admission, slots = asyncio.Lock(), self._staleness_manager
         self._staleness_manager = Proxy(of=slots, acquire_submission_slot=self.admit)

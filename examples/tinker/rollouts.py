@@ -36,7 +36,7 @@ class Group(types.RolloutLoop):
 class Rollouts(LocalJob):  # replaces both the config's data set builder and the data set it builds
     def __init__(self, config: train.Config, settings: Config | None = None) -> None:
         (folder := Path(config.log_path, "snapshots")).parent.mkdir(parents=True, exist_ok=True)
-        super().__init__(folder, lambda: [self.checkpoint()], settings, write_ahead=True)
+        super().__init__(folder, lambda: [self.checkpoint()], settings)
         self.config, self.get_renderer_name = config, config.dataset_builder.get_renderer_name
         self.data = json.dumps(dump_config(config.dataset_builder), default=lambda _: None)
 

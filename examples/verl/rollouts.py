@@ -29,7 +29,7 @@ class Loop(ToolAgentLoop):
 class Job(LocalJob):  # runs as a Ray actor, in which all rollouts may be waiting at the same time
     def __init__(self, verl: Any) -> None:
         self.folder, self.restored = Path(verl.trainer.default_local_dir), asyncio.Event()
-        super().__init__(self.folder / "snapshots", self.checkpoints, write_ahead=True)
+        super().__init__(self.folder / "snapshots", self.checkpoints)
 
     def checkpoints(self) -> list[int]:
         return [int(path.parent.name.split("_")[-1]) for path in self.folder.glob("global_*/actor")]

@@ -206,6 +206,7 @@ class Attempt(HookContext):
             short message counts as silent. It is None in a save without a deadline.
         is_periodic: Whether the engine's timer began the save, and not the trainer.
         stays_paused: Whether rollouts stay paused after the save, as before the job stops.
+        log_access: As in `Restore`.
     """
 
     _draft: Draft | None
@@ -217,6 +218,7 @@ class Attempt(HookContext):
     answer_timeout_s: float | None = field(default=None, kw_only=True)
     is_periodic: bool = field(default=False, kw_only=True)
     stays_paused: bool = field(default=False, kw_only=True)
+    log_access: Callable[[], LogAccess] | None = field(default=None, kw_only=True)
 
     @property
     def folder(self) -> str:

@@ -106,14 +106,19 @@ class LogAccess:
     """What a participant needs to keep a write-ahead log beside the snapshots.
 
     Attributes:
-        key: Authenticates the log. It is derived from the store's key, and cannot sign a snapshot.
+        root_id: The root's uuid.
+        root_key: The store's key, if it signs its snapshots.
         first_incarnation: The incarnation of the last restore that went back on purpose. The logs
             of earlier incarnations are abandoned (R9).
+        uploader_of: If the store has a bucket, it takes a log's name and returns a blocking
+            function. That uploads the next new lines, and returns whether more may wait.
     """
 
     root: Path
-    key: bytes = field(repr=False)
+    root_id: str
+    root_key: bytes | None = field(repr=False)
     first_incarnation: int
+    uploader_of: Callable[[str], Callable[[], bool]] | None = None
 
 
 class PartWriter(Protocol):

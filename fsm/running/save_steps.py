@@ -89,6 +89,7 @@ class SaveSteps(OperationSteps, tables=SAVES):
             answer_timeout_s=None if budget is None else budget.response_timeout_s,
             is_periodic=self.is_periodic,
             stays_paused=self.stays_paused,
+            log_access=getattr(self.engine_context.store, "log_access", None),
         )
 
     async def preflight(self) -> None:

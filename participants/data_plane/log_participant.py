@@ -25,7 +25,6 @@ from quiesce.participants.data_plane.log_lines import (
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.log_tail import (
     END_FACT,
-    FACT,
     SavedTail,
     TailStart,
     turns_after,
@@ -43,7 +42,7 @@ from quiesce.participants.data_plane.records import ChunkReferences, RowBackup, 
 from quiesce.participants.data_plane.row_index import LoggedRow
 from quiesce.storage.folder.draft import FolderPart
 from quiesce.storage.parts.part import SavedFolder
-from quiesce.storage.parts.shared_log import LogPosition, LogSegment
+from quiesce.storage.parts.shared_log import TAIL_FACT, LogPosition, LogSegment
 from quiesce.util.daemons import to_daemon
 
 DISK_TIMEOUT_S = 60.0
@@ -118,7 +117,7 @@ class LogPart(DataPlanePart):
         external = self.plane.external_states()
         start = self.plane.tail.cut(self.plane.end, self.plane.index.live_bytes)
         if self.has_tail:
-            tail[FACT] = msgspec.to_builtins(start)
+            tail[TAIL_FACT] = msgspec.to_builtins(start)
         for partition, keys in self._changed.items():
             keys.update(self.plane.index.take_changes(partition))
         changed = {partition: dict.fromkeys(keys) for partition, keys in self._changed.items()}
@@ -164,7 +163,7 @@ class LogPart(DataPlanePart):
     def _tail_start(self, restore: Restore) -> TailStart | None:
         facts = restore.snapshot.facts.get(self.name, {}) if restore.snapshot else {}
         try:
-            return msgspec.convert(facts[FACT], TailStart) if FACT in facts else None
+            return msgspec.convert(facts[TAIL_FACT], TailStart) if TAIL_FACT in facts else None
         except msgspec.ValidationError as error:
             raise SnapshotRejected(snapshot_id(restore), self.name, str(error)) from error
 

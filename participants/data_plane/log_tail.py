@@ -35,7 +35,6 @@ from quiesce.storage.parts.shared_log import (
 )
 from quiesce.util.jsontext import loads
 
-FACT = "tail"
 END_FACT = "log_end"  # Every job saves it, to count the turns that a crash loses.
 
 

@@ -5,7 +5,8 @@ A save pauses no rollout, because the histories are consistent at every instant.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import secrets
+from collections.abc import Iterable, Mapping
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -22,11 +23,10 @@ from quiesce.participants.local import records, write_ahead
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import LocalHistory
 from quiesce.participants.local.history_store import HistoryStore, log
+from quiesce.participants.local.log_chain import remove_older
 from quiesce.participants.local.run import warn_once
-from quiesce.participants.local.write_ahead import Cut, WriteAheadWriter
+from quiesce.participants.local.write_ahead import POSITION_FACT, Cut, WriteAheadWriter
 from quiesce.util.daemons import to_daemon
-
-LOG_POSITION = "log_position"  # a key in a snapshot's facts
 
 
 @frozen
@@ -53,7 +53,8 @@ class LocalRollouts(HistoryStore, Participant):
             steps since its checkpoint. This is how long they wait if it makes no progress. It must
             exceed the time of one step with its checkpoint and evaluation.
         write_ahead: Append each turn to a log beside the snapshots, so that a crash repeats no
-            finished turn. The log begins with `Engine.restore`, and needs a store with a folder.
+            finished turn. The log begins with the engine's restore or its first save, and needs a
+            store with a folder.
         keep_rollouts: A folder in which to archive every run that ends, such as ROOT/rollouts.
         record_requests: Record each task, request and JSON argument, so that rollouts can be read,
             forked and checked against changed code. A restore needs only their digests.
@@ -66,7 +67,7 @@ class LocalRollouts(HistoryStore, Participant):
         self,
         *,
         catch_up_timeout_s: Duration = "30m",
-        write_ahead: bool = False,
+        write_ahead: bool = True,
         keep_rollouts: Path | str | None = None,
         record_requests: bool = True,
     ) -> None:
@@ -80,7 +81,7 @@ class LocalRollouts(HistoryStore, Participant):
         self._staged: _Recovered | None = None
         # the restored log, in case the trainer resumes from a checkpoint after the snapshot's
         self._later: _Recovered | None = None
-        self._log_access: LogAccess | None = None  # set if there may be log files to delete
+        self._log_access: LogAccess | None = None  # set if there may be logs to delete
         self._is_released, self._stored = True, records.StoredHistories()
 
     def saved(self, step: int) -> None:
@@ -105,25 +106,12 @@ class LocalRollouts(HistoryStore, Participant):
             cuts = [cut for cut in later.cuts if cut.schedule.saved_step <= step]
             if cuts:
                 self._take(cuts[-1].histories, cuts[-1].schedule)
-                self._start_log(later, cuts[-1])
+                self._start_log(later.access, later.fence, cuts[-1].position, cuts[-1].histories)
         super().saved(step)
 
     def _logged_checkpoint(self) -> int | None:
         """Return the step of the checkpoint that the restored log ends with, if there is a log."""
         return self._later.cuts[-1].schedule.saved_step if self._later else None
-
-    async def begin(self, empty: LocalHistory) -> LocalHistory:
-        """Register a starting rollout, and return its saved history, or else `empty`.
-
-        It warns if `write_ahead` is set but no log is open. This is for `play`, not for the
-        trainer.
-        """
-        if self._writes_ahead and self._log is None:
-            warn_once(
-                "write_ahead=True has no effect, so a crash loses all turns since the snapshot",
-                "use a FolderStore or a BucketStore, and call engine.restore() before play()",
-            )
-        return await super().begin(empty)
 
     async def prepare(self, attempt: Attempt) -> None:
         """Block new recorded calls if the trainer is pausing. A save blocks nothing."""
@@ -159,18 +147,22 @@ class LocalRollouts(HistoryStore, Participant):
         self._set_version(pause.policy_version)
 
     async def cut(self, attempt: Attempt) -> Facts:
-        """Save all histories and the trainer's progress, and start a new write-ahead log file."""
+        """Save all histories and the trainer's progress, and begin a new write-ahead log."""
+        if self._writes_ahead and self._log is None and attempt.log_access:  # It never restored.
+            self._log_access = await attempt.in_thread(attempt.log_access)
+            start = secrets.token_hex()
+            self._start_log(self._log_access, attempt.fence, start, self._histories.values())
         histories, schedule = dict(self._histories), self._schedule()
-        position = {LOG_POSITION: self._log.rotate(attempt.fence).hex()} if self._log else {}
+        position = self._log.rotate(attempt.fence) if self._log else {}
         self._later = None
         self.lost_calls.cut(histories.values(), attempt.anchor)
         async with attempt.part() as part:
             await attempt.in_thread(partial(self._stored.write, part, histories, schedule))
         sizes = {"rollouts": len(histories), "finished": len(schedule.finished)}
-        return sizes | self.counts() | position
+        return {**sizes, **self.counts(), **position}
 
     async def after_publish(self, attempt: Attempt) -> None:
-        """Count the snapshot's calls as saved, and delete the log files that it replaces."""
+        """Count the snapshot's calls as saved, and delete the logs that it replaces."""
         self.lost_calls.published()
         if not self._is_released:
             warn_once(
@@ -178,9 +170,11 @@ class LocalRollouts(HistoryStore, Participant):
                 "they continue, and their later calls are not in that snapshot. Hold their model "
                 "calls with engine.paused()",
             )
+        if self._log is not None:
+            self._log.note_published()
         if self._log_access is not None:
-            await self._until_logged()  # a write in flight may still create an older file
-            await to_daemon(write_ahead.remove_older, self._log_access.root, attempt.fence)
+            await self._until_logged()  # a write in flight may still create an older log
+            await to_daemon(remove_older, self._log_access, attempt.fence)
 
     async def resume(self, attempt: Attempt | Restore) -> None:
         """Apply the state that a restore has read, if any, and admit recorded calls again."""
@@ -201,7 +195,7 @@ class LocalRollouts(HistoryStore, Participant):
         cut, self._stored = staged.cuts[0], staged.stored
         self._log_access = staged.access if self._writes_ahead or staged.has_log else None
         self._later = staged if staged.has_log else None
-        self._start_log(staged, cut)
+        self._start_log(staged.access, staged.fence, cut.position, cut.histories)
         if has_snapshot or staged.has_log:
             self._take(cut.histories, cut.schedule)
         elif not self._is_untouched:  # retain and log what was played before this restore
@@ -210,16 +204,21 @@ class LocalRollouts(HistoryStore, Participant):
         if steps := sorted(set(cut.schedule.consumed.values())):
             log.info("Unfinished rollouts wait until the trainer has repeated steps %s.", steps)
 
-    def _start_log(self, recovered: _Recovered, cut: Cut) -> None:
-        """Close the write-ahead log and, if it is enabled, reopen it at the restored position."""
+    def _start_log(
+        self,
+        access: LogAccess | None,
+        fence: Fence,
+        position: str,
+        histories: Iterable[LocalHistory],
+    ) -> None:
+        """Close the write-ahead log and, if it is enabled, continue it from these histories."""
         if self._log is not None:
             self._log.close()
-        self._log, self._logged = None, {}
-        if self._writes_ahead and recovered.access is not None:
-            self._log = WriteAheadWriter(
-                recovered.access, recovered.fence, cut.position, self._entry
-            )
-            self._logged = {history.name: history for history in cut.histories}
+        self._log = None
+        self._logged = {}
+        if self._writes_ahead and access is not None:
+            self._log = WriteAheadWriter(access, fence, position, self._entry)
+            self._logged = {history.name: history for history in histories}
 
     async def fence(self, restore: Restore) -> None:
         """Block recorded calls as a restore begins. Raise `Refused` if a rollout is running."""
@@ -270,9 +269,9 @@ def _recover(restore: Restore) -> _Recovered:
     stored, schedule = records.StoredHistories(), Schedule(sets_versions=False)
     if snapshot is not None:
         stored, schedule = _read(restore.saved())
-    position = sha256(snapshot.id.encode() if snapshot else b"").digest()
-    if snapshot and (noted := snapshot.facts.get(restore.participant, {}).get(LOG_POSITION)):
-        position = bytes.fromhex(noted)
+    position = sha256(snapshot.id.encode() if snapshot else b"").hexdigest()
+    if snapshot is not None:
+        position = snapshot.facts.get(restore.participant, {}).get(POSITION_FACT, position)
     cuts = [Cut(list(stored.histories.values()), schedule, position)]
     access = restore.log_access() if restore.log_access else None
     if access is not None:

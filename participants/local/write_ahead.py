@@ -1,159 +1,31 @@
-"""The write-ahead log of local rollouts: its files, its entries and its writer."""
+"""The write-ahead log of local rollouts: its entries and its writer."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import hmac
-import re
 import secrets
-import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextvars import Context
-from pathlib import Path
 from typing import Any
 
 import msgspec
 from attrs import define, evolve, field, frozen
 
+from quiesce.fsm.ports.participant import Facts
 from quiesce.fsm.ports.store import Fence, LogAccess
 from quiesce.participants.local.catch_up import Schedule, group_of
 from quiesce.participants.local.history import LocalHistory
+from quiesce.participants.local.log_chain import ChainedLog, entries_after
 from quiesce.participants.local.records import decode_history, name_in
-from quiesce.storage.disk import durable
+from quiesce.storage.parts.shared_log import TAIL_FACT, UPLOAD_EVERY_S, LogPosition, upload_failure
 from quiesce.util.daemons import SerialDaemonExecutor, to_daemon
 from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
 
 log = logger("quiesce.local")
 
-FOLDER = ("journals", "local_rollouts")
-LENGTH_BYTES, POSITION_BYTES = 8, 32
-_NAME = re.compile(r"([0-9]{6,12})-([0-9]{6,12})_([0-9a-f]{64})\.log")
+POSITION_FACT = "log_position"
 PATIENCE_S = 5.0  # the longest wait for a write; a hung disk must not stop the rollouts
-SYNC_INTERVAL_S = 1.0  # a power failure loses this much; a killed process loses nothing
-
-
-# -- files, which form a chain of authenticated records -------------------------------------------
-#     journals/local_rollouts/<incarnation>-<sequence>_<position>.log
-#
-# A record consists of its length, its payload, and an HMAC of the payload and the previous record's
-# HMAC. That HMAC is the position after the record. Each restore and each snapshot starts a file,
-# which is named after its fence and the position that it continues from. No file is ever reopened,
-# so a torn record is always the end of its file.
-
-
-def _position_after(access: LogAccess, position: bytes, payload: bytes) -> bytes:
-    """Return the log position after a record: the HMAC of the previous one and the payload."""
-    return hmac.digest(access.key, position + payload, "sha256")
-
-
-class LogFile:
-    """One file of the log, which is created by its first `write`.
-
-    Attributes:
-        position: The position after the last record that was framed.
-    """
-
-    def __init__(self, access: LogAccess, fence: Fence, position: bytes) -> None:
-        self._access, self.position = access, position
-        self._name = f"{fence.incarnation:06}-{fence.sequence:06}_{position.hex()}.log"
-        self._fd: int | None = None
-        self._is_name_durable = False
-
-    def frame(self, payload: bytes) -> bytes:
-        """Wrap a payload as a log record, adding its length and an HMAC.
-
-        Each HMAC covers the previous one, so records must be written in the order they were made.
-        """
-        self.position = _position_after(self._access, self.position, payload)
-        return len(payload).to_bytes(LENGTH_BYTES) + payload + self.position
-
-    def write(self, record: bytes) -> None:
-        """Append a record from `frame` without fsync, creating the file if needed."""
-        if self._fd is None:
-            with durable.closing(durable.open_below(self._access.root, FOLDER, make_from=0)) as fd:
-                self._fd = durable.create_file(self._name, fd)
-            weakref.finalize(self, durable.close, self._fd)
-        durable.write_all(self._fd, record, self._name)
-
-    def sync(self) -> None:
-        """Fsync the file and, the first time, its folders. It may run concurrently with `write`."""
-        assert self._fd is not None, "only a file that was written to is synced"
-        durable.fsync_and_close(durable.duplicate(self._fd, self._name), self._name)
-        if not self._is_name_durable:
-            for depth in range(len(FOLDER), 0, -1):
-                durable.fsync_directory(self._access.root.joinpath(*FOLDER[:depth]))
-            durable.fsync_root(self._access.root)
-            self._is_name_durable = True
-
-
-@frozen(order=True)
-class _Listed:
-    """A log file on disk, with its sort key and the log position at which it starts."""
-
-    order: tuple[int, int]
-    start: bytes
-    name: str
-
-
-def read(access: LogAccess, position: bytes, since: Fence | None) -> Iterator[tuple[bytes, bytes]]:
-    """Yield (payload, new position) for each intact log record after `position`.
-
-    A position is the HMAC that ends a record. `access` has the log's location and HMAC key.
-
-    Args:
-        since: The sequence id of the restored snapshot. Older files are ignored.
-    """
-    oldest = max((access.first_incarnation, 0), (0, 0) if since is None else _order(since))
-    files = [file for file in _listed(access.root) if file.order >= oldest]
-    newest_at = {file.start: file for file in files}
-    current, rest = None, memoryview(b"")
-    while True:
-        # A later process may have continued from the middle of a file, abandoning the rest.
-        if (file := newest_at.pop(position, None)) and (current is None or file > current):
-            current, rest = file, memoryview(_content(access.root, file.name))
-        end = LENGTH_BYTES + int.from_bytes(rest[:LENGTH_BYTES])
-        if current is None or len(rest) < end + POSITION_BYTES:
-            return
-        payload = bytes(rest[LENGTH_BYTES:end])
-        position = _position_after(access, position, payload)
-        if not hmac.compare_digest(position, rest[end : end + POSITION_BYTES]):
-            log.warning(
-                "The write-ahead log %s is damaged or was written with another key. Its last %d "
-                "bytes are ignored, and their turns run again.",
-                *(current.name, len(rest)),
-            )
-            return
-        yield payload, position
-        rest = rest[end + POSITION_BYTES :]
-
-
-def remove_older(root: Path, fence: Fence) -> None:
-    """Delete the log files from before the snapshot that `fence` identifies."""
-    for file in _listed(root):
-        if file.order < _order(fence):
-            durable.remove_below(root, (*FOLDER, file.name))
-
-
-def _listed(root: Path) -> list[_Listed]:
-    """Return the log files under this snapshot root, oldest first."""
-    names = []
-    with contextlib.suppress(FileNotFoundError):
-        names = durable.names_in(root.joinpath(*FOLDER))
-    found = filter(None, map(_NAME.fullmatch, names))
-    return sorted(_Listed((int(m[1]), int(m[2])), bytes.fromhex(m[3]), m[0]) for m in found)
-
-
-def _content(root: Path, name: str) -> bytes:
-    """Return the bytes of the log file with this name."""
-    with durable.closing(durable.open_below(root, FOLDER)) as folder:
-        return b"".join(durable.read_chunks(name, folder))
-
-
-def _order(fence: Fence) -> tuple[int, int]:
-    """Return a key that sorts snapshots and restores from oldest to newest."""
-    return fence.incarnation, fence.sequence
 
 
 # -- entries, each leading from one consistent cut to the next ------------------------------------
@@ -188,7 +60,7 @@ class Cut:
 
     histories: list[LocalHistory]
     schedule: Schedule
-    position: bytes
+    position: str
 
 
 def replay(access: LogAccess, start: Cut, since: Fence | None) -> list[Cut]:
@@ -196,14 +68,13 @@ def replay(access: LogAccess, start: Cut, since: Fence | None) -> list[Cut]:
 
     The list has the state just before each new trainer checkpoint, and the state at the log's end.
     A checkpoint drops the rollouts that it was trained on, so a trainer that resumes from an
-    earlier checkpoint needs an earlier state. Log files older than the snapshot `since` are
+    earlier checkpoint needs an earlier state. Logs older than the snapshot `since` are
     ignored, and nothing is unpickled.
     """
     cuts, state, position = [], _State(start), start.position
-    decode = msgspec.msgpack.Decoder(LogEntry).decode
     try:
-        for payload, after in read(access, position, since):
-            entry = decode(payload)
+        for record, after in entries_after(access, position, since):
+            entry = msgspec.convert(record, LogEntry)
             if entry.schedule and entry.schedule.saved_step != state.schedule.saved_step:
                 cuts.append(state.cut(position))
             state.apply(entry)
@@ -250,7 +121,7 @@ class _State:
             self._finished.pop(name, None)
             self._unfinished.discard(name)
 
-    def cut(self, position: bytes) -> Cut:
+    def cut(self, position: str) -> Cut:
         """Return what a snapshot taken now, at this log position, would contain."""
         waiting = sorted(self._unfinished - self._finished.keys())
         schedule = evolve(
@@ -286,7 +157,7 @@ class WriteAheadWriter:
     """The log's writer. It has one write in flight, and batches later changes into the next entry.
 
     Args:
-        fence: The fence of the restore, which names the first file.
+        fence: The fence of the restore, which names the first log.
         position: The position from which the log continues.
         entry_of: Builds an entry from the current state of whatever has changed.
     """
@@ -295,26 +166,28 @@ class WriteAheadWriter:
         self,
         access: LogAccess,
         fence: Fence,
-        position: bytes,
+        position: str,
         entry_of: Callable[[Unlogged], LogEntry],
     ) -> None:
         self._access, self._entry_of = access, entry_of
         self._loop, self._writer = asyncio.get_running_loop(), SerialDaemonExecutor()
-        self._file: LogFile | None = LogFile(access, fence, position)  # None after a failure
+        self._log: ChainedLog | None = None  # It is None after a failure.
         self._unlogged: Unlogged | None = None
-        self._records: list[tuple[LogFile, bytes]] = []  # framed, and not written yet
+        self._lines: list[tuple[ChainedLog, bytes]] = []  # made, and not written yet
         self._waiting: list[asyncio.Future[None]] = []  # for the next write
         self._waiting_in_flight: list[asyncio.Future[None]] = []
         self._writing: asyncio.Task[None] | None = None
-        self._syncing: asyncio.Task[None] | None = None
-        self._unsynced: set[LogFile] = set()
+        self._uploading: asyncio.Task[None] | None = None
+        self._uploads: dict[ChainedLog, Callable[[], bool]] = {}
+        self._is_upload_due = False
         self._is_lagging = False
         self._failures, self._delays = ThrottledLog(log), ThrottledLog(log)
+        self._begin(fence, position)
 
     @property
     def is_current(self) -> bool:
         """Whether the log is open and keeping up, so that rollouts wait for their writes."""
-        return self._file is not None and not self._is_lagging
+        return self._log is not None and not self._is_lagging
 
     def changing(self) -> Unlogged:
         """Return the object in which to note a change, and schedule it to be written.
@@ -323,7 +196,7 @@ class WriteAheadWriter:
         """
         if self._unlogged is None:
             self._unlogged = Unlogged()
-        if not _is_running(self._writing) and self._file and not self._loop.is_closed():
+        if not _is_running(self._writing) and self._log and not self._loop.is_closed():
             self._writing = self._loop.create_task(self._write_all(), context=Context())
             # A task that is cancelled before it starts would skip a `finally`.
             self._writing.add_done_callback(self._after_writing)
@@ -332,45 +205,57 @@ class WriteAheadWriter:
     async def written(self) -> None:
         """Wait until the changes so far are written, unless the disk is failing or slow."""
         if _is_running(self._writing) and self.is_current:
-            is_in_flight = self._unlogged is None and not self._records
+            is_in_flight = self._unlogged is None and not self._lines
             waiting = self._waiting_in_flight if is_in_flight else self._waiting
             waiting.append(written := self._loop.create_future())
             await written
 
-    def rotate(self, fence: Fence) -> bytes:
-        """Start the file that follows the snapshot being taken, and return its start position."""
-        self._frame()
-        # After a failure the log has a gap, so no earlier record may chain to the new file.
-        position = self._file.position if self._file else secrets.token_bytes(POSITION_BYTES)
-        self._file = LogFile(self._access, fence, position)
-        return position
+    def rotate(self, fence: Fence) -> Facts:
+        """Begin the log that follows the snapshot being taken, and return that snapshot's facts."""
+        self._make_line()
+        # After a failure the log has a gap, so no earlier line may chain to the new one.
+        position = self._log.position if self._log else secrets.token_hex()
+        start = LogPosition(self._begin(fence, position).writer.name)
+        return {POSITION_FACT: position, TAIL_FACT: {"position": msgspec.to_builtins(start)}}
+
+    def _begin(self, fence: Fence, position: str) -> ChainedLog:
+        self._log = ChainedLog(self._access, fence, position)
+        if self._access.uploader_of is not None:
+            self._uploads[self._log] = self._access.uploader_of(self._log.writer.name)
+        return self._log
+
+    def note_published(self) -> None:
+        """Upload only the log of the last cut from now on, because its snapshot has the others."""
+        self._uploads = dict(list(self._uploads.items())[-1:])
+        self._upload_soon()
 
     def close(self) -> None:
         """Stop logging, and discard the changes that are not yet in an entry."""
-        self._file = self._unlogged = None
+        self._log = self._unlogged = None
+        self._uploads = {}
 
-    def _frame(self) -> None:
-        """Turn the unlogged changes into a record, and queue it for writing."""
+    def _make_line(self) -> None:
+        """Turn the unlogged changes into a line, and queue it for writing."""
         unlogged, self._unlogged = self._unlogged, None
         if unlogged is None:
             return
         entry = self._entry_of(unlogged)
-        if self._file is not None:
+        if self._log is not None:
             try:
-                self._records.append((self._file, self._file.frame(msgspec.msgpack.encode(entry))))
+                self._lines.append((self._log, self._log.line_of(entry)))
             except (ValueError, OverflowError) as error:  # such as a name that is not UTF-8
-                self._fail(self._file, error)
+                self._fail(self._log, error)
 
     async def _write_all(self) -> None:
         """Write batches of changes until none is left, waking each batch's waiters."""
-        while self._records or (self._unlogged and self._file):
-            self._frame()
-            records, self._records = self._records, []
+        while self._lines or (self._unlogged and self._log):
+            self._make_line()
+            lines, self._lines = self._lines, []
             self._waiting_in_flight += self._waiting
             self._waiting.clear()
             timer = self._loop.call_later(PATIENCE_S, self._stop_waiting)
             try:
-                await self._write(records)
+                await self._write(lines)
             finally:
                 timer.cancel()
             _wake(self._waiting_in_flight)
@@ -380,31 +265,38 @@ class WriteAheadWriter:
         if task is self._writing:
             _wake(self._waiting_in_flight, self._waiting)
 
-    async def _write(self, records: list[tuple[LogFile, bytes]]) -> None:
-        """Append the records to their files in a thread, and schedule an fsync."""
+    async def _write(self, lines: list[tuple[ChainedLog, bytes]]) -> None:
+        """Append the lines to their logs in a thread."""
         started_s = self._loop.time()
-        for file, record in records:
+        for chained, line in lines:
             try:
-                await self._loop.run_in_executor(self._writer, file.write, record)
+                await self._loop.run_in_executor(self._writer, chained.writer.append, [line])
             except OSError as error:
-                self._fail(file, error)
+                self._fail(chained, error)
+                await self._loop.run_in_executor(self._writer, chained.writer.close)
             else:
                 self._failures.reset()
-                self._unsynced.add(file)
         self._is_lagging = self._loop.time() - started_s > PATIENCE_S
-        if not _is_running(self._syncing):
-            self._syncing = self._loop.create_task(self._sync_all())
+        self._upload_soon()
 
-    async def _sync_all(self) -> None:
-        """Fsync the written files at intervals, until none is left unsynced."""
-        while self._unsynced:
-            await asyncio.sleep(SYNC_INTERVAL_S)
-            files, self._unsynced = self._unsynced, set()
-            for file in files:
-                try:
-                    await to_daemon(file.sync)
-                except OSError as error:
-                    self._fail(file, error)
+    def _upload_soon(self) -> None:
+        self._is_upload_due = True
+        if self._uploads and not _is_running(self._uploading):
+            self._uploading = self._loop.create_task(self._upload_all(), context=Context())
+
+    async def _upload_all(self) -> None:
+        """Copy new lines to the store's bucket at intervals, until none is left (F9.12)."""
+        errors = ThrottledLog(log)
+        while self._is_upload_due:
+            await asyncio.sleep(UPLOAD_EVERY_S)
+            self._is_upload_due = False
+            try:
+                for upload_next in list(self._uploads.values()):
+                    while await to_daemon(upload_next):
+                        pass
+            except OSError as error:
+                errors.record(*upload_failure(error))
+                self._is_upload_due = True
 
     def _stop_waiting(self) -> None:
         """Warn that a write is slow, and let the rollouts continue without waiting for it."""
@@ -413,12 +305,12 @@ class WriteAheadWriter:
         self._is_lagging = True
         _wake(self._waiting_in_flight, self._waiting)
 
-    def _fail(self, file: LogFile, error: Exception) -> None:
-        """Report a write error and, if `file` is current, stop logging until the next save."""
+    def _fail(self, chained: ChainedLog, error: Exception) -> None:
+        """Report a write error and, if that log is current, stop logging until the next save."""
         then = "Rollouts continue. Until the next snapshot, a crash loses their new turns."
         self._failures.record("Could not write the write-ahead log", error, then)
-        if file is self._file:
-            self._file = None
+        if chained is self._log:
+            self._log = None
 
 
 def _is_running(task: asyncio.Task[None] | None) -> bool:

@@ -20,7 +20,6 @@ from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller.ledger import BEGAN_AFTER, MASKED, LedgerEntry, RolloutLedger
 from quiesce.participants.controller.participant import changed_records
 from quiesce.participants.controller.restoring import ControllerState, reopened
-from quiesce.participants.data_plane.log_tail import FACT
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
@@ -49,6 +48,7 @@ from quiesce.storage.format.manifest import Manifest, check_formats
 from quiesce.storage.journal.journal import Kind, with_blobs
 from quiesce.storage.journal.values import plain_result
 from quiesce.storage.parts.part import SavedFolder, has_records
+from quiesce.storage.parts.shared_log import TAIL_FACT
 from quiesce.util import strict
 
 # -- training rows and token-capture rows --------------------------------------------------------
@@ -186,7 +186,7 @@ def rollouts_in(
     try:
         with _copied(manifest, root) if copies else contextlib.nullcontext(root) as source:
             parts = _our_parts(manifest, source)
-            has_tail = with_tail and FACT in manifest.facts.get("data_plane", {})
+            has_tail = with_tail and TAIL_FACT in manifest.facts.get("data_plane", {})
             tail = None
             if has_tail or inspection.is_logged(manifest):
                 tail = LoggedWork(manifest, parts["data_plane"], root if has_tail else None, key)

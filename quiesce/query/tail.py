@@ -21,7 +21,7 @@ from quiesce.participants.data_plane.log_lines import (
     head_of,
     parse_line,
 )
-from quiesce.participants.data_plane.log_tail import FACT, SavedTail, TailStart
+from quiesce.participants.data_plane.log_tail import SavedTail, TailStart
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.records import SavedRows
@@ -31,7 +31,7 @@ from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read
 from quiesce.participants.gym.saved.logged_results import read_logged_result
 from quiesce.query.inspection import is_logged
 from quiesce.storage.format.manifest import Manifest
-from quiesce.storage.parts.shared_log import FOLDER
+from quiesce.storage.parts.shared_log import FOLDER, TAIL_FACT
 
 
 class LoggedWork:
@@ -53,9 +53,9 @@ class LoggedWork:
         self._ids = defaultdict[str, dict[str, str]](dict)  # by partition and key
         self._saved_ids = {line.summary.key: line.id for line in self._saved.log.journals}
         self._is_only_copy = is_logged(manifest)
-        if root is None or FACT not in manifest.facts["data_plane"]:
+        if root is None or TAIL_FACT not in manifest.facts["data_plane"]:
             return
-        start = msgspec.convert(manifest.facts["data_plane"][FACT], TailStart)
+        start = msgspec.convert(manifest.facts["data_plane"][TAIL_FACT], TailStart)
         step = manifest.anchor.step if manifest.anchor else None
         tail = SavedTail(root / FOLDER, start, manifest.fence.incarnation, step, key)
         self.changes = tail.changes

@@ -27,7 +27,7 @@ from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
 from quiesce.storage.upgrade.files import bucket_layout
 
-DATA = re.compile(r"data/([0-9]{6,12})/(?:[0-9a-f]{64}|[0-9a-f-]{1,64}\.(?:tail|pack|layout|log))")
+DATA = re.compile(r"data/([0-9]{6,12})/(?:[0-9a-f]{64}|[0-9a-f-]{1,99}\.(?:tail|pack|layout|log))")
 _MAX_JSON_BYTES = 16 * LIMIT_BYTES
 
 

@@ -12,9 +12,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from attrs import evolve
 from obstore.store import ObjectStore
 
-from quiesce.fsm.ports.store import Draft, Fence, SavedSnapshot
+from quiesce.fsm.ports.store import Draft, Fence, LogAccess, SavedSnapshot
 from quiesce.storage.bucket.log_uploader import LogUploader
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.bucket.root import BucketRoot, commit_name
@@ -25,7 +26,7 @@ from quiesce.storage.folder.draft import FolderDraft, Publisher
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES
-from quiesce.storage.parts.shared_log import LogWriter
+from quiesce.storage.parts.shared_log import FOLDER, LogWriter
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
 
@@ -163,6 +164,12 @@ class BucketStore(FolderStore):
     # A job calls this for the log that it writes, after it has set `upload_archive`.
     def log_uploader(self, row_log: LogWriter) -> LogUploader:
         return LogUploader(self._root, row_log, self.upload_archive)
+
+    def log_access(self) -> LogAccess:
+        def uploader_of(name: str) -> Callable[[], bool]:
+            return self.log_uploader(LogWriter(self.root / FOLDER, name)).upload_next
+
+        return evolve(super().log_access(), uploader_of=uploader_of)
 
     def _take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
         """Continue another process's restore, downloading its snapshot if it is not here."""

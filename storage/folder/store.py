@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import hmac
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -27,7 +26,6 @@ from quiesce.storage.folder.key import load_key
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.folder.root import Root, read_records
 from quiesce.storage.format import names
-from quiesce.storage.format.manifest import normalized
 from quiesce.storage.parts.log import RecordLog
 from quiesce.storage.parts.part import PartFolder
 from quiesce.util.daemons import to_daemon
@@ -151,15 +149,9 @@ class FolderStore(BaseStore[FolderDraft]):
         return self._root.path
 
     def log_access(self) -> LogAccess:
-        """Return the folder and signing key for a write-ahead log. This does blocking I/O.
-
-        The result also has the number of the last trainer start in which the user chose a snapshot
-        to restore, or 0.
-        """
-        purpose = f"write-ahead log of {self._root.uuid}".encode()
-        key = hmac.digest(normalized(self._root.key or b""), purpose, "sha256")
+        """Return what a participant needs for a write-ahead log. This does blocking I/O."""
         went_back = (record.at[0] for record in read_records(self.root) if record.on_purpose)
-        return LogAccess(self.root, key, max(went_back, default=0))
+        return LogAccess(self.root, self._root.uuid, self._root.key, max(went_back, default=0))
 
     async def _run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Run `function` exclusively in a thread. It completes even if the caller is cancelled."""

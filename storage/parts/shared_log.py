@@ -49,6 +49,8 @@ FOLDER = ".rows"  # below a root
 SEGMENT_BYTES = 16 << 20
 SYNC = b""  # Appending this in place of a line waits until the whole log is durable.
 SYNC_DELAY_S = 0.5
+UPLOAD_EVERY_S = 1.0
+TAIL_FACT = "tail"
 _ID_CHARS = 32
 _NONCE_CHARS = 8
 _SIGNATURE_CHARS = 32
@@ -99,10 +101,16 @@ class LogPosition(msgspec.Struct, frozen=True):
 
 def tail_position(facts: Mapping[str, Any]) -> LogPosition | None:
     """Return where the tail of a snapshot with these facts begins, if it has one (F14)."""
-    try:
-        return msgspec.convert(facts["data_plane"]["tail"]["position"], LogPosition)
-    except (KeyError, TypeError, msgspec.ValidationError):
-        return None
+    for participant in ("data_plane", "local_rollouts"):
+        with contextlib.suppress(KeyError, TypeError, msgspec.ValidationError):
+            return msgspec.convert(facts[participant][TAIL_FACT]["position"], LogPosition)
+    return None
+
+
+def upload_failure(error: OSError) -> tuple[str, OSError, str]:
+    """Return the arguments with which a `ThrottledLog` reports a failed upload of a tail."""
+    then = "Until a retry works, a restart on an empty disk would repeat this work."
+    return "Could not upload the newest turns to the bucket", error, then
 
 
 OnLine = Callable[[str, bytes, Place], None]  # It gets a line's id, content and place.

@@ -9,6 +9,7 @@ that kind through `upgraded` where it is decoded. What needs more than one recor
 
     files             layouts of files in a snapshot or a bucket
     local_histories   local rollouts that have no journal
+    local_log         the log of local rollouts, before they used the row log
     moved             former names in pickles and journals
     replays           what a replay must do differently for an old journal
     server_parts      the journals and sessions that a job's servers wrote into its snapshots

@@ -207,9 +207,7 @@ async def _run_attempts(trial: Any, folder: Path) -> Any:
     """Run a trial, and continue it in a new `Trial` each time that its sandbox is lost."""
     hooks, config, why = trial._hooks, trial.config, ""
     for _ in range(MAX_ATTEMPTS):
-        job = LocalJob(
-            folder / "replies", list, write_ahead=True, record_requests=False, if_diverged="go_back"
-        )
+        job = LocalJob(folder / "replies", list, record_requests=False, if_diverged="go_back")
         try:
             async with job.running():
                 return await play(job, "trial", 0, functools.partial(_attempt, trial, folder))

@@ -14,6 +14,7 @@ from quiesce.jobs.playing.controllers import JobController
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.log_tail import LiveTail
 from quiesce.participants.gym.client.client import cancel_all
+from quiesce.storage.parts.shared_log import UPLOAD_EVERY_S, upload_failure
 from quiesce.util.daemons import SerialDaemonExecutor, to_daemon
 from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
 
 log = logger("quiesce.job")
 
-UPLOAD_EVERY_S = 1.0
 LAST_UPLOAD_S = 5.0
 OBJECTS_PER_SNAPSHOT = 300  # A restore reads them one by one, and loses all after a gap.
 
@@ -65,8 +65,7 @@ class _TailUpload:
                 await self._log_loaded_code()
                 await self._catch_up()
             except OSError as error:
-                then = "Until a retry works, a restart on an empty disk would repeat this work."
-                errors.record("Could not upload the newest turns to the bucket", error, then)
+                errors.record(*upload_failure(error))
             else:
                 errors.reset()
             if self._uploader.new_objects >= OBJECTS_PER_SNAPSHOT:

@@ -52,7 +52,7 @@ async def rollout(name):
 
 async def main(root):
     write_ahead.PATIENCE_S = 600.0  # A busy machine must not be mistaken for a slow disk.
-    job = LocalJob(root, list, Config(snapshot_attempt_interval_s=0.03), write_ahead=True)
+    job = LocalJob(root, list, Config(snapshot_attempt_interval_s=0.03))
     async with job.running():
         await asyncio.gather(*(play(job, "g", n, partial(rollout, n)) for n in range(ROLLOUTS)))
 

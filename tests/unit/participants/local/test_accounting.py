@@ -66,14 +66,14 @@ async def test_a_save_counts_as_held_only_the_rollouts_that_it_holds(store, capl
 
 
 async def test_calls_lost_in_a_crash_are_counted_once(tmp_path):
-    async with job_attempt(FolderStore(tmp_path)) as first:
+    async with job_attempt(FolderStore(tmp_path), write_ahead=False) as first:
         first.tasks = [asyncio.create_task(talk(first.rollouts, name)) for name in "ab"]
         await asyncio.sleep(2.5)
         await first.save()
         await asyncio.sleep(10)
         first.rollouts.forget(["b"])  # The trainer has b's result and will not play it again.
     for _ in range(2):
-        async with job_attempt(FolderStore(tmp_path)) as later:
+        async with job_attempt(FolderStore(tmp_path), write_ahead=False) as later:
             assert later.engine.status()["costs"]["turns_redone/restore"] == 4
 
 

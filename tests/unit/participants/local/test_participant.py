@@ -29,7 +29,7 @@ class TestLocalRollouts(Conformance):
     no_hold = "a history only grows, so any instant is a cut"
 
     async def make(self):
-        return LocalRollouts()
+        return LocalRollouts(write_ahead=False)  # These tests expect the snapshot's state alone.
 
     async def work(self, part, number):
         await play(part, str(number), 0, lambda: recorded(0, lambda: asyncio.sleep(0, number)))

@@ -3,10 +3,12 @@
 import asyncio
 import errno
 import random
+import re
 import shutil
 import tempfile
 import threading
 from contextlib import asynccontextmanager
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -19,8 +21,8 @@ from quiesce.checks import virtual_time
 from quiesce.local import LocalJob, LocalRollouts, play, recorded
 from quiesce.participants.local import write_ahead
 from quiesce.participants.local.catch_up import Schedule
-from quiesce.participants.local.write_ahead import LogFile
 from quiesce.storage.disk import durable
+from quiesce.storage.parts.shared_log import LogWriter
 from tests.crashes.saved_job import run_cli
 from tests.unit.participants.local.job import TURNS, Dice, LocalRolloutsHarness, job_attempt
 from tests.unit.participants.local.support import (
@@ -43,11 +45,11 @@ def no_fsync(monkeypatch):
 
 
 def logged(root, **options):
-    return job_attempt(FolderStore(root, **options), write_ahead=True)
+    return job_attempt(FolderStore(root, **options))
 
 
 def log_files(root):
-    return sorted(root.glob("journals/local_rollouts/*"))
+    return sorted(root.glob(".rows/*/*"))
 
 
 async def calls_to_finish(root, **options):
@@ -111,28 +113,27 @@ async def test_damage_at_any_byte_restores_the_log_up_to_the_last_intact_record(
         await living.play(lambda: living.game(turns=1))
     (path,), store = log_files(tmp_path), living.engine.store
     access, whole = store.log_access(), path.read_bytes()
-    start = write_ahead.Cut([], Schedule(), bytes.fromhex(path.stem.partition("_")[2]))
+    start = write_ahead.Cut([], Schedule(), sha256().hexdigest())
 
     def restored(content):
         path.write_bytes(content)
         return write_ahead.replay(access, start, None)[-1]
 
-    at, expected = 0, []
-    while at < len(whole):
-        length = 40 + int.from_bytes(whole[at : at + 8])
-        expected += [restored(whole[:at])] * length
-        at += length
-    assert len({cut.position for cut in expected}) >= 3
-    for at, cut in enumerate(expected):
-        rest = b"" if damage == "cut" else bytes([whole[at] ^ 1]) + whole[at + 1 :]
-        assert restored(whole[:at] + rest) == cut
+    lines = list(re.finditer(rb"([^\n]+) [0-9a-f]{8}\n", whole))
+    assert len(lines) >= 3
+    for line in lines:
+        cut = restored(whole[: line.start()])
+        # No digest covers the nonce, or the space after the id.
+        for at in set(range(*line.span(1))) - {whole.index(b" ", line.start())}:
+            rest = b"" if damage == "cut" else bytes([whole[at] ^ 1]) + whole[at + 1 :]
+            assert restored(whole[:at] + rest) == cut
     assert restored(whole).histories == list(living.rollouts._histories.values())
 
 
 async def test_logging_continues_after_a_torn_record(tmp_path, caplog):
     await crash_after_two_calls(tmp_path)
     with log_files(tmp_path)[-1].open("ab") as file:
-        file.write((100).to_bytes(8) + b"torn")
+        file.write(b"\n0123torn")
     assert [await calls_to_finish(tmp_path) for _ in range(2)] == [[2, 3], []]
     assert caplog.messages == []
 
@@ -157,7 +158,7 @@ async def test_a_published_snapshot_trims_the_log(tmp_path):
 
 async def test_a_job_without_write_ahead_still_uses_and_trims_an_existing_log(tmp_path):
     await crash_after_two_calls(tmp_path)
-    async with job_attempt(FolderStore(tmp_path)) as living:
+    async with job_attempt(FolderStore(tmp_path), write_ahead=False) as living:
         await living.play(lambda: talk(living))
         await living.save()
     assert (living.asked, log_files(tmp_path)) == ([2, 3], [])
@@ -179,7 +180,7 @@ async def test_the_log_of_a_damaged_snapshot_is_not_applied_to_an_older_one(tmp_
             saved = await first.engine.save()
         await asyncio.sleep(1)
     (tmp_path / saved.snapshot / "local_rollouts" / "schedule.json").write_text("")
-    second = LocalRolloutsHarness(FolderStore(tmp_path), write_ahead=True)
+    second = LocalRolloutsHarness(FolderStore(tmp_path))
     await second.engine.restore(if_bad="older")
     await second.play(lambda: talk(second))
     await second.engine.close()
@@ -188,9 +189,7 @@ async def test_the_log_of_a_damaged_snapshot_is_not_applied_to_an_older_one(tmp_
 
 async def test_a_split_restore_uses_the_log(tmp_path):
     await crash_after_two_calls(tmp_path)
-    driver, trainer = (
-        LocalRolloutsHarness(FolderStore(tmp_path), write_ahead=True) for _ in range(2)
-    )
+    driver, trainer = (LocalRolloutsHarness(FolderStore(tmp_path)) for _ in range(2))
     await trainer.engine.restore(await driver.engine.restore(until="gym_restored"))
     await trainer.play(lambda: talk(trainer))
     await driver.engine.close()
@@ -223,19 +222,49 @@ async def test_a_signed_root_accepts_only_a_log_signed_with_its_key(
     assert bool(caplog.messages) == (writers_key != KEY)
 
 
-@pytest.mark.parametrize(("staging", "asked"), [("first", [2, 3]), ("empty", [1, 2, 3])])
-async def test_the_log_of_a_bucket_is_in_its_staging_folder(tmp_path, staging, asked):
+@pytest.mark.parametrize("staging", ["first", "empty"])
+@pytest.mark.parametrize("key", [None, KEY])
+async def test_a_bucket_gets_the_log_within_a_second(tmp_path, staging, key):
     objects = pytest.importorskip("obstore.store").MemoryStore()
     from quiesce.object_store import BucketStore
 
-    async with job_attempt(BucketStore(objects, tmp_path / "first"), write_ahead=True) as first:
-        first.play(lambda: talk(first))
-        await asyncio.sleep(1.5)
+    async with job_attempt(BucketStore(objects, tmp_path / "first", key=key)) as first:
         await first.save()
-        await asyncio.sleep(1)
-    async with job_attempt(BucketStore(objects, tmp_path / staging), write_ahead=True) as second:
+        await first.play(lambda: talk(first))
+        await asyncio.sleep(1.1)
+    async with job_attempt(BucketStore(objects, tmp_path / staging, key=key)) as second:
         await second.play(lambda: talk(second))
-    assert second.asked == asked
+        await second.save()
+    assert second.asked == []
+    assert not [it for it in objects.list().collect() if it["path"].endswith(".log")]
+
+
+async def test_a_local_job_continues_from_its_bucket_before_the_first_timed_save(tmp_path):
+    objects = pytest.importorskip("obstore.store").MemoryStore()
+    from quiesce.object_store import BucketStore
+
+    drawn = []
+    for staging in "abc":
+        async with crashing_job(BucketStore(objects, tmp_path / staging), [], None) as (job, _):
+            drawn.append([await draw(job, group) for group in "abc"[: len(drawn) + 1]])
+            await asyncio.sleep(2)
+    assert drawn == [drawn[2][:1], drawn[2][:2], drawn[2]]
+
+
+async def test_the_log_begins_with_the_first_save_of_an_engine_that_never_restored(tmp_path):
+    first = LocalRolloutsHarness(FolderStore(tmp_path))
+    playing = first.play(lambda: talk(first))
+    await asyncio.sleep(1.5)
+    await first.save()
+    await playing
+    await first.engine.close()
+    assert await calls_to_finish(tmp_path) == []
+
+
+async def test_a_new_root_ignores_the_hidden_log_that_an_earlier_one_has_left(tmp_path):
+    await calls_to_finish(tmp_path / "old")
+    shutil.copytree(tmp_path / "old" / ".rows", tmp_path / "new" / ".rows")
+    assert await calls_to_finish(tmp_path / "new") == [0, 1, 2, 3]
 
 
 def test_commands_work_on_a_root_with_a_log_and_leave_it_alone(tmp_path):
@@ -256,7 +285,7 @@ async def test_rollouts_continue_on_a_full_disk_and_the_log_resumes_at_a_snapsho
         playing = first.play(lambda: talk(first))
         await asyncio.sleep(1.5)
         with monkeypatch.context() as patched:
-            patched.setattr(LogFile, "write", full)
+            patched.setattr(LogWriter, "append", full)
             await asyncio.sleep(1)
         if not saves:
             monkeypatch.setattr(FolderStore, "seal", lambda *_: asyncio.to_thread(full))
@@ -283,10 +312,7 @@ async def test_rollouts_wait_once_for_a_disk_that_hangs(tmp_path, monkeypatch, c
     assert (len(caplog.messages), await calls_to_finish(tmp_path)) == (1, [])
 
 
-async def test_write_ahead_warns_if_it_has_no_effect(store, caplog):
-    async with job_attempt(store, write_ahead=True) as living:
-        await living.play()
-    assert "write_ahead=True has no effect" in caplog.text
+def test_write_ahead_must_be_a_bool():
     with pytest.raises(ValueError, match="write_ahead must be"):
         LocalRollouts(write_ahead="yes")
 
@@ -365,9 +391,14 @@ async def test_a_cancelled_rollout_counts_as_failed_only_if_the_trainer_moves_on
         assert ended == list("ab" if moves_on else "a")
 
 
+def draw(job, group):
+    replies = LocalRolloutsHarness.replies
+    return play(job, group, 0, lambda: recorded(0, lambda: asyncio.sleep(0, next(replies))))
+
+
 @asynccontextmanager
 async def crashing_job(root, checkpoints, step):
-    job = LocalJob(root, lambda: checkpoints, write_ahead=True)
+    job = LocalJob(root, lambda: checkpoints)
     with pytest.raises(ExceptionGroup) as raised:  # An error skips the final snapshot.
         async with job.running(step) as resumed:
             yield job, resumed
@@ -382,14 +413,6 @@ async def crashing_job(root, checkpoints, step):
 async def test_no_rollout_is_lost_resuming_from_or_before_a_checkpoint_with_no_snapshot(
     tmp_path, *, checkpoints, chosen, resumed, kept
 ):
-    def draw(job, group):
-        return play(
-            job,
-            group,
-            0,
-            lambda: recorded(0, lambda: asyncio.sleep(0, next(LocalRolloutsHarness.replies))),
-        )
-
     async with crashing_job(tmp_path, [], None) as (job, _):
         drawn = {"1": await draw(job, "1")}
         await job.after_checkpoint(1, ["1"])
@@ -449,7 +472,7 @@ def test_the_log_restores_the_state_at_the_crash_and_steps_get_the_same_batches(
         virtual_time.run(job(Path(root)))
 
 
-async def test_the_log_stores_a_binary_reply_at_about_its_own_size(tmp_path):
+async def test_the_log_stores_a_binary_reply_once_in_base64(tmp_path):
     reply = random.randbytes(100_000)
 
     async with logged(tmp_path) as first:
@@ -458,5 +481,5 @@ async def test_the_log_stores_a_binary_reply_at_about_its_own_size(tmp_path):
     async with logged(tmp_path) as second:
         replayed = await second.play(lambda: recorded("image", lambda: asyncio.sleep(0, b"new")))
 
-    assert log_bytes < 1.05 * len(reply)
+    assert log_bytes < 1.4 * len(reply)
     assert replayed == reply
