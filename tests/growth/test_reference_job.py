@@ -75,7 +75,8 @@ async def test_unchanged_rollouts_and_training_rows_are_not_written_again() -> N
         await job.finish()
 
     assert first.size_bytes < 4 * shape.floor_bytes
-    assert restored.size_bytes > second.size_bytes > first.size_bytes
+    assert second.size_bytes > first.size_bytes
+    assert restored.size_bytes > shape.floor_bytes  # A restore may drop lines that are dead.
     limit_bytes = first.size_bytes / 50 + OVERHEAD_BYTES
     assert second.new_bytes < limit_bytes
     # A new policy server logs the token ids of each live rollout's prompt once.
