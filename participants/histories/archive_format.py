@@ -43,7 +43,13 @@ from quiesce.storage.upgrade import upgraded
 from quiesce.util import jsontext
 
 if sys.version_info >= (3, 14):
-    from compression import zstd
+    try:
+        from compression import zstd
+    except ModuleNotFoundError as error:  # No extra of quiesce provides it.
+        raise ImportError(
+            "This Python was built without zstd, which the archive of rollouts needs. Use another "
+            "build, or install libzstd's headers and build it again."
+        ) from error
 else:
     from backports import zstd
 

@@ -110,6 +110,11 @@ class CodecThatMissesBonus(Codec):
         return super().export_session(rollout_id)
 
 
+class CodecOfSets(Codec):
+    def export_session(self, rollout_id):
+        return {super().export_session(rollout_id)}
+
+
 class LargeCodec(Codec):
     def export_session(self, rollout_id):
         return [super().export_session(rollout_id), "x" * (65 << 20)]
@@ -121,6 +126,7 @@ class LargeCodec(Codec):
 codec = Codec(totals)
 codec_that_misses_bonus = CodecThatMissesBonus(totals)
 async_codec = AsyncCodec(totals)
+codec_of_sets = CodecOfSets(totals)
 puzzle_codec = Codec(puzzles)
 async_puzzle_codec = AsyncCodec(puzzles)
 large_puzzle_codec = LargeCodec(puzzles)

@@ -59,6 +59,15 @@ async def test_a_session_catches_up_with_its_logged_journal(model, tmp_path, has
     assert model.repeated == set()
 
 
+async def test_a_codec_that_cannot_export_is_reported_and_costs_no_turn(model, tmp_path, capfd):
+    tools = {agents.TOOL: quiesce.Tool(agents.counter, codec=agents.codec_of_sets)}
+    async with job_in(tmp_path / "run", model, tools=tools) as job, playing(job, model):
+        folder = crash(tmp_path / "run")
+    assert capfd.readouterr().err.count("a value of type set") == 1
+    assert results(await continued(folder, model, tools=tools)) == RESULTS
+    assert model.repeated == set()
+
+
 def puzzle_options(model, tmp_path, codec, draws=1, **more):
     (tmp_path / "draws").touch()
     codec = codec and getattr(agents, codec)

@@ -77,9 +77,9 @@ def _saves_off_warning(config: EngineConfig) -> str:
     }
     line = f"Pass config={json.dumps(changed)}" if changed else "Leave out `config`"
     return (
-        "Periodic saves are off, so a crash loses all turns of the rollouts that are playing. A "
-        f"Config object replaces all of a job's defaults, and a dict only its own keys. {line} to "
-        "turn them on."
+        "Periodic saves are off, so the log grows until the next checkpoint, and a crash loses "
+        "what the log lacks, such as shared state. A Config object replaces all of a job's "
+        f"defaults, and a dict only its own keys. {line} to turn them on."
     )
 
 

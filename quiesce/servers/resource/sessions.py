@@ -46,6 +46,7 @@ from quiesce.servers.resource.options import Mode, SessionCodec
 from quiesce.servers.resource.overlap import CallGroup
 from quiesce.servers.resource.request_log import RequestLog
 from quiesce.util import strict
+from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
 from quiesce.util.reply import Reply
 
@@ -251,6 +252,7 @@ class SessionsPart(ExportCache):
         # The sessions that were in a call at their last refresh. It may end while they are written.
         self._pinned: dict[str, Boundary] = {}
         self._next_export_s = -math.inf
+        self._export_errors = ThrottledLog(log)
 
     def start_over_reason(self, session: ResourceSession) -> str | None:
         """Return the code for why the session cannot be saved, or None if it can."""
@@ -295,8 +297,7 @@ class SessionsPart(ExportCache):
                 session.next_export_s = -math.inf
                 self.export_in_background(name, session)
             else:
-                with contextlib.suppress(Refused):  # The next save reports it.
-                    self._export(name, session)
+                self._try_export(name, session)
         for name, _ in sessions:
             if self._queue is not None:
                 await self._queue.until_idle(name)
@@ -379,12 +380,20 @@ class SessionsPart(ExportCache):
             return last
         began_s = now_s()
         if last is None or session.is_export_due or began_s >= self._next_export_s:
-            with contextlib.suppress(Refused):  # The next save between two calls reports it.
-                last = self._export(name, session)
+            last = self._try_export(name, session) or last
             if began_s >= self._next_export_s:
                 since_s = max(self._next_export_s, began_s - EXPORT_BURST_S / EXPORT_SHARE)
                 self._next_export_s = since_s + (now_s() - began_s) / EXPORT_SHARE
         return last or self.empty(session)
+
+    def _try_export(self, name: str, session: ResourceSession) -> Boundary | None:
+        """Export a session, or log why its codec has failed and return None."""
+        try:
+            return self._export(name, session)
+        except Refused as error:
+            then = "Until the codec is mended, a restore sends the session's later calls again."
+            self._export_errors.record("Could not save a tool's session", error, then)
+            return None
 
     def _export(self, name: str, session: ResourceSession) -> Boundary:
         """Return a session that is between two calls. Raises Refused if its codec fails."""
