@@ -123,7 +123,7 @@ class LineAppender[T]:
         await self._until_written(self._commit, lines)
 
     async def append_alone(self, lines: Sequence[T]) -> None:
-        """Like `append`, but cheaper, for an only user that makes one call at a time."""
+        """Like `append`, but cheaper, for a caller that collects batches itself."""
         await self._until_written(self._write, lines)
 
     async def _until_written(self, write: Write[T], lines: Sequence[T]) -> None:

@@ -61,7 +61,7 @@ class AppenderActor:
                 await self._remote.admit(self._relays)
             except Unavailable as error:
                 then = "Rollouts wait until Ray has restarted it."
-                errors.record("The actor that writes the job's tokens is down", error, then)
+                errors.record("The actor that writes the job's log is down", error, then)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ADMIT_EVERY_S):
                     await self._changed.wait()

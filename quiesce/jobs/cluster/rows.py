@@ -37,6 +37,7 @@ from quiesce.util.daemons import DAEMONS
 SOCKET = "rows"
 MAX_SOCKET_PATH_BYTES = 100
 MAX_GREETING_BYTES = 256
+GREETING_S = 10.0
 RETRY_EVERY_S = 0.25
 _SIZE_BYTES = 8
 _READ_BYTES = 1 << 18
@@ -159,6 +160,7 @@ class _RelayConnection(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
+        self._deadline = asyncio.get_running_loop().call_later(GREETING_S, self.transport.abort)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
         return self._buffer
@@ -182,27 +184,30 @@ class _RelayConnection(asyncio.BufferedProtocol):
             self._appender._add(self, message)
         elif self._appender._greet(self, message):
             self._is_admitted = True
+            self._deadline.cancel()
             self.transport.write(frame(None))
         else:
             self.transport.abort()
 
 
 class _Client:
-    """A connection for one call at a time, which is opened again after an error."""
+    """A connection whose calls take turns. It is opened again after an error."""
 
     def __init__(self, connect: Callable[[], Awaitable[_Streams]]) -> None:
         self._connect = connect
         self._streams: _Streams | None = None
+        self._turn = asyncio.Lock()
 
     async def call(self, message: object) -> str | None:
         """Return the disk's error, if any. Raises OSError if the connection fails."""
-        if self._streams is None:
-            self._streams = await self._connect()
-        try:
-            return await _exchange(self._streams, message)
-        except BaseException:
-            self.close()  # The next call must not receive this one's response.
-            raise
+        async with self._turn:
+            if self._streams is None:
+                self._streams = await self._connect()
+            try:
+                return await _exchange(self._streams, message)
+            except BaseException:
+                self.close()  # The next call must not receive this one's response.
+                raise
 
     def close(self) -> None:
         if self._streams is not None:

@@ -71,6 +71,19 @@ async def test_the_rows_of_all_servers_share_batches(node):
     assert len(node.batches) <= len(sinks)
 
 
+async def test_calls_of_one_server_take_turns(node):
+    sink = LogSink(node.client().append)
+    await asyncio.gather(sink.append_alone([b"line"]), sink.sync(), sink.append_alone([b"next"]))
+    assert sorted(node.batches) == [[SYNC], [b"line"], [b"next"]]
+
+
+async def test_the_appender_hangs_up_on_a_connection_that_stays_silent(node, monkeypatch):
+    monkeypatch.setattr("quiesce.jobs.cluster.rows.GREETING_S", 0)
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.appender.address().port)
+    with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+        assert await reader.read() == b""
+
+
 async def test_a_request_for_an_fsync_reaches_the_log(node):
     await LogSink(node.client().append).sync()
     assert node.batches == [[SYNC]]
