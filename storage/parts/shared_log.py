@@ -414,12 +414,13 @@ class LogReader:
         self._on_disk.discard(name)
 
     def remove_other_logs(self, *, but: str = "") -> None:
-        """Delete what killed processes have left in the folder, as far as possible."""
+        """Delete the logs that killed jobs have left in the folder, as far as possible."""
         with contextlib.suppress(OSError):
             folder = self._log.folder
             with durable.closing(durable.open_below(folder.parent, (folder.name,))) as fd:
-                others = set(os.listdir(fd)) - {self._log.name, but}
-            for name in others:
+                # The logs of local rollouts have longer names, and another owner.
+                others = {it for it in os.listdir(fd) if len(it) <= len(self._log.name)}
+            for name in others - {self._log.name, but}:
                 with contextlib.suppress(OSError):
                     remove_tree(folder / name)
 

@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 import quiesce
-from quiesce import FolderStore
+from quiesce import FolderStore, local
 from quiesce.participants.controller.evidence import FailureEvidence
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
@@ -66,6 +66,20 @@ async def test_a_codec_that_cannot_export_is_reported_and_costs_no_turn(model, t
     assert capfd.readouterr().err.count("a value of type set") == 1
     assert results(await continued(folder, model, tools=tools)) == RESULTS
     assert model.repeated == set()
+
+
+async def test_local_rollouts_beside_a_job_keep_their_log(model, tmp_path):
+    def draw(rollouts, reply):
+        return local.play(
+            rollouts, "g", 0, lambda: local.recorded(0, partial(asyncio.sleep, 0, reply))
+        )
+
+    first, second = local.LocalRollouts(), local.LocalRollouts()
+    async with job_in(tmp_path / "run", model, participants=[first]):
+        await draw(first, "logged")
+        folder = crash(tmp_path / "run")
+    async with job_in(folder, model, participants=[second]):
+        assert await draw(second, "new") == "logged"
 
 
 def puzzle_options(model, tmp_path, codec, draws=1, **more):
