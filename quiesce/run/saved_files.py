@@ -111,22 +111,32 @@ class SavedFiles(Participant):
     async def _log_new_lines(self, _: Sequence[None]) -> None:
         if (plane := self._plane) is not None:
             for name in GROWING_FILES:
-                if new := await to_daemon(self._new_lines, name):
+                try:
+                    new = await to_daemon(self._new_lines, name)
+                except (
+                    KeyError
+                ):  # Only a snapshot can begin a file that has replaced the saved one.
+                    plane.tail.needs_snapshot.set()
+                    continue
+                if new:
                     inode, offset, text = new
                     data = msgspec.json.encode(new)
                     await plane.append([log_lines.json_line(log_lines.FILES, name, data)])
                     self._logged_bytes[name, inode] = offset + len(text)
 
     def _new_lines(self, name: str) -> tuple[int, int, str] | None:
-        """Return a file's inode, and the offset and text of its lines that the log lacks."""
+        """Return a file's inode, and the offset and text of its lines that the log lacks.
+
+        Raises:
+            KeyError: No snapshot has this file.
+        """
         with suppress(FileNotFoundError), open(self._folder / name, "rb") as file:
             inode = os.fstat(file.fileno()).st_ino
-            # A file that has replaced the saved one needs a snapshot first.
-            if (offset := self._logged_bytes.get((name, inode))) is not None:
-                file.seek(offset)
-                data = file.read()
-                if lines := data[: data.rfind(b"\n") + 1]:
-                    return inode, offset, lines.decode("latin-1")
+            offset = self._logged_bytes[name, inode]
+            file.seek(offset)
+            data = file.read()
+            if lines := data[: data.rfind(b"\n") + 1]:
+                return inode, offset, lines.decode("latin-1")
         return None
 
     def _write(self, part: PartWriter) -> None:
