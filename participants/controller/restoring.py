@@ -45,7 +45,6 @@ from quiesce.util import strict
 # Human-readable reasons for starting over. Gym supplies further reasons as codes.
 NOT_IN_GYM = "Gym has no part of it"
 RUN_NOT_SAVED = "no snapshot has its earlier run"
-NEWER_THAN_PART = "it began after its unresponsive server was last saved"
 NOT_LOGGED = "the log has no state to continue it from"
 OTHER_RUN = "Gym's part is of another run"
 OTHER_SERVER = "Gym's part is on another server"
@@ -119,7 +118,7 @@ def _entry_after_restore(
         # Anything that Gym has belongs to a history that was already discarded and counted.
         return entry.restarted(BEGAN_AFTER, counted=False)
     if name in gym.restarts:
-        is_excused = gym.restarts[name] in (BEGAN_AFTER, NOT_LOGGED, NEWER_THAN_PART, ROW_MISSING)
+        is_excused = gym.restarts[name] in (BEGAN_AFTER, NOT_LOGGED, ROW_MISSING)
         return entry.restarted(gym.restarts[name], counted=not is_excused)
     is_carried = entry.server in gym.carried
     if is_carried and (part is None or part["attempt_index"] < entry.lineage):

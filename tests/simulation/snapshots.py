@@ -11,7 +11,6 @@ from attrs import define
 from msgspec import structs
 
 from quiesce import Participant, QuiesceError
-from quiesce.participants.controller.restoring import NEWER_THAN_PART
 from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.story import Story
 from tests.simulation.trainer import Disk, SimulatedTrainer, until_death
@@ -95,8 +94,6 @@ def _left_out(story: Story, snapshot: str, cut: Cut) -> set[str]:
             story.meet_limit(f"left out of a snapshot: {LIMITS[why]}", f"{snapshot}: {name}")
         elif cut.turns.get(name) and cut.had_faults and cut.had_deadline:
             story.meet_limit("left out of a snapshot: it had not moved by the deadline", name)
-        elif cut.turns.get(name) and cut.had_faults and why == NEWER_THAN_PART:
-            story.meet_limit(f"left out of a snapshot: {why}", f"{snapshot}: {name}")
         elif cut.turns.get(name):
             story.fail(f"left out of a snapshot: {why}", f"{snapshot}: {name}")
     return set(reasons)
