@@ -18,6 +18,7 @@ from quiesce.fsm.ports.store import Fence, RestoredRecords
 from quiesce.participants.data_plane.log_lines import (
     EXTERNAL,
     JOURNAL,
+    SHARED_STATE,
     LineEncoder,
     head_of,
     index_name,
@@ -115,7 +116,9 @@ class LogPart(DataPlanePart):
         self.plane.index.take_changes(JOURNAL)
         tail = {END_FACT: msgspec.to_builtins(self.plane.end)}
         external = self.plane.external_states()
-        start = self.plane.tail.cut(self.plane.end, self.plane.index.live_bytes)
+        rows = self.plane.index.rows[JOURNAL].items()
+        shared_keys = (key for key, row in rows if SHARED_STATE in row.tag)
+        start = self.plane.tail.cut(self.plane.end, self.plane.index.live_bytes, shared_keys)
         if self.has_tail:
             tail[TAIL_FACT] = msgspec.to_builtins(start)
         for partition, keys in self._changed.items():

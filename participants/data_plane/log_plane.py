@@ -104,7 +104,7 @@ class LogDataPlane:
             await asyncio.wait_for(self.catch_up(), CLOSE_TIMEOUT_S)
         if self._compacting is not None:
             self._compacting.cancel()
-        close = partial(self.reader.close, deletes=self.tail.is_saved and not self.tail.has_rows)
+        close = partial(self.reader.close, deletes=self.tail.is_needless)
         with contextlib.suppress(OSError):
             await asyncio.wait_for(to_daemon(close), CLOSE_TIMEOUT_S)
 

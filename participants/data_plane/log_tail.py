@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -24,7 +24,7 @@ from quiesce.participants.data_plane.log_lines import (
     json_line,
     parse_line,
 )
-from quiesce.participants.data_plane.plane import CAPTURE, owner_of
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, owner_of
 from quiesce.storage.journal.journal import SHARED
 from quiesce.storage.parts.shared_log import (
     SEGMENT_BYTES,
@@ -59,10 +59,15 @@ class LedgerChange(msgspec.Struct, frozen=True):
 
 
 class TailStart(msgspec.Struct, frozen=True):
-    """What a snapshot has of the log: the lines up to `position`, and this ledger change."""
+    """What a snapshot has of the log: the lines up to `position`, and this ledger change.
+
+    Attributes:
+        shared_sessions: The rollouts through whose sessions it has a tool's shared state.
+    """
 
     position: LogPosition
     change: int
+    shared_sessions: tuple[str, ...] = ()
 
 
 class LiveTail:
@@ -70,7 +75,7 @@ class LiveTail:
 
     Attributes:
         cut_change: The number of the ledger change that the save in progress has.
-        is_saved: Whether the last save has succeeded, so that a stop may delete the log.
+        is_saved: Whether the last save has succeeded.
         has_rows: Whether a server has logged something since the last cut.
         needs_snapshot: Set once the tail is so large that a snapshot should free its space, or
             while it may not continue the newest snapshot.
@@ -85,6 +90,11 @@ class LiveTail:
         self._segments: list[LogSegment] = []
         self._segments_before_cut = 0
 
+    @property
+    def is_needless(self) -> bool:
+        """Whether the newest snapshot has all of the job's work, so that a stop may delete it."""
+        return self.is_saved and not self.has_rows
+
     def note_line(self, head: LineHead, place: Place) -> None:
         self.has_rows |= head.partition != LEDGER
         if place.segment not in self._segments[-1:]:
@@ -93,13 +103,14 @@ class LiveTail:
         if self._room_bytes < 0:
             self.needs_snapshot.set()
 
-    def cut(self, end: LogPosition, live_bytes: int) -> TailStart:
+    def cut(self, end: LogPosition, live_bytes: int, shared_keys: Iterable[str]) -> TailStart:
         """Return where the tail of a snapshot that is cut now begins."""
         self._room_bytes = max(SEGMENT_BYTES, live_bytes)
         self.needs_snapshot.clear()
         self.has_rows = False
+        self.is_saved = False  # A save that is cancelled reports no outcome.
         self._segments_before_cut = max(0, len(self._segments) - 1)
-        return TailStart(end, self.cut_change)
+        return TailStart(end, self.cut_change, tuple(sorted(set(map(_rollout_of, shared_keys)))))
 
     def release_before_cut(self) -> None:
         """Let earlier segments be deleted, now that the snapshot of the last cut is published."""
@@ -113,10 +124,11 @@ class SavedTail:
     It ends before the first change that belongs to a later checkpoint. It is empty if the job has
     since published another snapshot or restored one, because somebody then went back on purpose.
     Only the snapshot has shared state, so a rollout's lines end where it first uses that (F14.12).
+    One whose session has that state ends again, because only unfinished rollouts have sessions.
 
     Attributes:
         changes: The `records` of the ledger's changes since the snapshot, in order.
-        shared_state_users: The rollouts whose lines end early.
+        shared_state_users: The rollouts that lack their training rows for either reason.
     """
 
     def __init__(
@@ -130,7 +142,8 @@ class SavedTail:
         self._read = partial(lines_after, folder, start.position, root_key)
         self._count = 0
         self.changes: list[Any] = []
-        self.shared_state_users = set[str]()
+        self._shared_sessions = frozenset(start.shared_sessions)
+        self.shared_state_users = set(start.shared_sessions)
         has_ended = False
         for _, content in self._read():
             head = head_of(content)
@@ -156,9 +169,11 @@ class SavedTail:
         ended = set[str]()
         for line_id, content in islice(self._read(), self._count):
             head = head_of(content)
+            name = _rollout_of(head.summary.key)
+            is_undone = head.partition == TRAIN and name in self._shared_sessions
             if head.partition == SHARED_STATE:
                 ended.add(head.summary.key)
-            elif head.partition != LEDGER and _rollout_of(head.summary.key) not in ended:
+            elif head.partition != LEDGER and name not in ended and not is_undone:
                 yield line_id, content
 
 

@@ -192,6 +192,24 @@ async def test_a_stop_whose_save_fails_completes_the_tail(model, tmp_path, monke
     assert model.repeated == set()
 
 
+async def test_a_stop_whose_save_is_cancelled_keeps_the_tail(model, tmp_path, url, monkeypatch):
+    async def interrupt(*_):
+        training.cancel()
+        await asyncio.sleep(600)
+
+    model.holds = lambda _, turn: turn == 2
+    training = asyncio.create_task(play(url, tmp_path / "lost", model.url))
+    await until(lambda: len(model.held) == 4)
+    with monkeypatch.context() as patch:
+        patch.setattr(BucketStore, "seal", interrupt)
+        training.cancel()
+        await asyncio.wait([training])
+    await until(lambda: not model.held)
+    model.release()
+    assert await play(url, tmp_path / "empty", model.url) == RESULTS
+    assert model.repeated == set()
+
+
 async def test_a_checkpoint_may_be_ahead_of_the_tail(model, tmp_path, url):
     model.holds = lambda _, turn: turn == 2
     async with job_in(url, tmp_path / "lost", model.url) as job:

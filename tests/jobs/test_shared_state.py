@@ -58,6 +58,24 @@ async def test_only_the_rollouts_that_have_used_shared_state_go_back(model, tmp_
     assert model.repeated == {("finishes with one", 2)}
 
 
+async def test_shared_state_comes_back_if_its_only_user_has_finished_since(model, tmp_path):
+    more = settings(model)
+    tasks = [
+        {"name": "early", "turns": 2, "takes": [0]},
+        {"name": "late", "turns": 3, "takes": [2]},
+    ]
+    job = job_in(tmp_path / "run", model, config={"snapshot_attempt_interval_s": 600}, **more)
+    async with job, playing(job, model, holds=lambda _, turn: turn >= 1, held=2, tasks=tasks):
+        await job.save()
+        model.holds = lambda _, turn: turn == 2
+        await until(lambda: any(it.finished for it in read(tmp_path / "run")))
+        await job._running.source.rl.flush_log()
+        folder = crash(tmp_path / "run")
+    groups = await continued(folder, model, tasks=tasks, **more)
+    assert [rollout.result["tickets"] for [rollout] in groups] == [[1], [2]]
+    assert ("early", 1) not in model.repeated
+
+
 async def test_the_sessions_of_a_save_that_aborts_are_not_restored(model, tmp_path, monkeypatch):
     async def fail(*_):
         raise OSError("The disk is busy.")

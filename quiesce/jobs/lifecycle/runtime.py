@@ -52,7 +52,7 @@ DEFAULTS = {
     "snapshot_attempt_interval_s": "auto",
     "drain": "none",
     "release_at": "cut",
-    # At one save per second, a brief disk problem would reach the default of three.
+    # A failed save is retried soon, so a brief disk problem would reach the default of three.
     "max_consecutive_failures": 60,
 }
 LAST_SAVE_S = 20.0

@@ -12,7 +12,6 @@ from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.timing import now_s
 from quiesce.jobs.playing.controllers import JobController
 from quiesce.participants.data_plane.log_plane import LogDataPlane
-from quiesce.participants.data_plane.log_tail import LiveTail
 from quiesce.participants.gym.client.client import cancel_all
 from quiesce.storage.parts.shared_log import UPLOAD_EVERY_S, upload_failure
 from quiesce.util.daemons import SerialDaemonExecutor, to_daemon
@@ -39,7 +38,7 @@ async def uploading_tail(
     if not hasattr(store, "log_uploader"):
         yield
         return
-    upload = _TailUpload(store.log_uploader(plane.writer), plane.tail, rl)
+    upload = _TailUpload(store.log_uploader(plane.writer), plane, rl)
     repeating = asyncio.create_task(upload.repeat())
     try:
         yield
@@ -51,9 +50,9 @@ async def uploading_tail(
 class _TailUpload:
     """Calls a `LogUploader` in one thread, so that a request that hangs holds back the next."""
 
-    def __init__(self, uploader: LogUploader, tail: LiveTail, rl: JobController) -> None:
+    def __init__(self, uploader: LogUploader, plane: LogDataPlane, rl: JobController) -> None:
         self._uploader = uploader
-        self._tail = tail
+        self._plane = plane
         self._rl = rl
         self._thread = SerialDaemonExecutor()
 
@@ -70,14 +69,15 @@ class _TailUpload:
                 errors.reset()
             if self._uploader.new_objects >= OBJECTS_PER_SNAPSHOT:
                 self._uploader.new_objects = 0
-                self._tail.needs_snapshot.set()
+                self._plane.tail.needs_snapshot.set()
             await asyncio.sleep(next_s - now_s())
 
     async def end(self) -> None:
         """Delete the tail if the last save has made it needless, and otherwise complete it."""
         with contextlib.suppress(OSError):  # The next start continues from what has arrived.
             async with asyncio.timeout(LAST_UPLOAD_S):
-                if self._tail.is_saved:
+                await self._plane.catch_up()
+                if self._plane.tail.is_needless:
                     await self._in_thread(self._uploader.delete_all)
                 else:
                     await self._catch_up()

@@ -41,7 +41,7 @@ class SharedStateLog:
         for rollout_id, session in sessions.items():
             key = session_key(rollout_id, session.lineage, self._service)
             data = line_of(rollout_id, session, session.requests, 0).rstrip(b"\n")
-            lines.append(json_line(JOURNAL, key, data))
+            lines.append(json_line(JOURNAL, key, data, (), {SHARED_STATE: True}))
         await self._sink.append(lines)
 
 

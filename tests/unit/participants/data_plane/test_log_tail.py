@@ -36,7 +36,7 @@ async def write(plane, *lines):
 
 def cut(plane, number):
     plane.tail.cut_change = number
-    return plane.tail.cut(plane.end, plane.index.live_bytes)
+    return plane.tail.cut(plane.end, plane.index.live_bytes, ())
 
 
 def read(plane, start, key=None):
