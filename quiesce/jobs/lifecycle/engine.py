@@ -28,6 +28,7 @@ from quiesce.jobs.lifecycle.gym import JobGym
 from quiesce.monitoring.forecast import Forecast
 from quiesce.participants.data_plane.log_participant import LogPart
 
+FIRST_CHECK_S = 1.0  # The wait then doubles, so that a short trial has a status too.
 CHECK_EVERY_S = 30.0  # how often a job that needs no save renews its status and its forecast
 SHORT_LEASE_S = 20.0  # A shorter one would cut the time that blocked servers get (L17).
 
@@ -136,10 +137,12 @@ class JobEngine(Engine):
     async def _save_when_log_needs_it(self) -> None:
         self._timer_task = asyncio.current_task()
         needs_snapshot = self._rows.plane.tail.needs_snapshot
+        wait_s = FIRST_CHECK_S
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(CHECK_EVERY_S, self.config.max_backoff_s)):
+                async with asyncio.timeout(min(wait_s, self.config.max_backoff_s)):
                     await needs_snapshot.wait()
+            wait_s = min(2 * wait_s, CHECK_EVERY_S)
             if not needs_snapshot.is_set():
                 self._watch.ended(await self._check_log())
             elif not isinstance(await self._save_when_due(), Saved):
