@@ -190,6 +190,8 @@ class LogWriter:
 
     def _write(self, data: bytes) -> int:
         offset = append_to_file(self._fd, data, self.folder)
+        # A layer such as overlayfs may hide a file system that drops a write and says so later.
+        self._is_local = self._is_local and os.fstat(self._fd).st_size >= offset + len(data)
         if self._is_local:
             self._unsynced[offset] = data
         return offset
@@ -198,7 +200,7 @@ class LogWriter:
         """Make the segment durable. Lines that callers have acted on must keep their places."""
         if self._has_failed:
             write_again(self._fd, self._unsynced, self.folder)
-        self._has_failed = self._is_local
+        self._has_failed = self._is_local or bool(self._unsynced)
         sync_file(self._fd, self.folder)
         self._has_failed = False
         self._unsynced.clear()

@@ -72,6 +72,20 @@ def test_an_append_waits_for_its_fsync_unless_the_disk_is_local(is_local, disk, 
     assert disk.after_power_cut() == ([] if is_local else [b"turn"])
 
 
+def test_an_append_waits_for_its_fsync_if_the_file_lacks_its_write(disk):
+    writer = disk.writer()
+    writer.append([line_of(b"first")])
+    disk.is_failing = True
+    with (
+        mock.patch("os.write", lambda fd, data: os.lseek(fd, len(data), os.SEEK_END) and len(data)),
+        pytest.raises(OSError, match="bad disk"),
+    ):
+        writer.append([line_of(b"dropped")])
+    disk.is_failing = False
+    writer.append([line_of(b"second")])
+    assert disk.after_power_cut() == [b"first", b"second"]
+
+
 def test_lines_are_synced_in_the_background(tmp_path, monkeypatch):
     monkeypatch.undo()
     disk = Disk(tmp_path)
