@@ -12,6 +12,8 @@ import gc
 import importlib
 import os
 import pickle
+import platform
+import resource
 import select
 import shutil
 import signal
@@ -257,6 +259,8 @@ class ServerSupervisor:
             self._report(f"The server {spec.name} could not start: {type(error).__name__}: {error}")
             return os.EX_CONFIG
         self._channel.close()
+        if runs_user_code:
+            _die_with_children()
         address = self._network.listener_of(spec.name, app)
         with served(
             *address, stop_signal=STOP, runs_user_code=runs_user_code, is_supervised=True
@@ -264,6 +268,23 @@ class ServerSupervisor:
             if runner.run(freeze_saved_runs()):
                 _exit(0)
         return 0
+
+
+def _die_with_children() -> None:
+    """From now on, let the ignored signals kill this server if it has started any process.
+
+    A scheduler's signal kills its commands too, and their failures would be logged as outcomes.
+    After its death they are repeated instead. One may be reaped before the handler runs, so those
+    that have ended count too.
+    """
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+
+    def on_signal(*_: object) -> None:
+        if portable.may_have_children() or resource.getrusage(resource.RUSAGE_CHILDREN) != before:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    for number in IGNORED:
+        signal.signal(number, on_signal)
 
 
 def _exit(code: int) -> NoReturn:
@@ -311,6 +332,7 @@ def main() -> None:
                 importlib.import_module(module)
             # Each server would otherwise do this in its first restore and its first pause.
             strict.prepare(*wire.OPERATIONS.values(), wire.WireReport, wire.Capabilities)
+            platform.processor()  # SDKs would otherwise start a process for it in each server.
             gc_control.freeze()
             gc.enable()
             ServerSupervisor(channel, specs, context, interpreter).run(trainer_pid)

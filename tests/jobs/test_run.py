@@ -1,5 +1,6 @@
 """`quiesce run` and `quiesce fork`, as processes."""
 
+import contextlib
 import json
 import os
 import signal
@@ -20,7 +21,7 @@ from quiesce.run.settings import BatchSettings
 from tests.jobs import agents
 from tests.jobs.model import wait_until
 from tests.jobs.run_folder import AGENT, PROGRAM, Folder
-from tests.jobs.support import expected, finish, python, saved_turns, tasks_of
+from tests.jobs.support import descendants, expected, finish, python, saved_turns, tasks_of
 from tests.sandboxes import needs_bubblewrap
 
 KEY = "sk-test-0123456789abcdef"
@@ -532,3 +533,39 @@ def test_a_tool_has_a_key_although_the_user_has_set_only_a_url(monkeypatch, own_
     ]
     assert tool.model_access.key == KEY
     assert KEY not in tool.environment.values()
+
+
+COMMAND_AGENT = """
+import subprocess
+
+import quiesce
+from tests.jobs.agents import client
+
+
+@quiesce.step
+def wait_until_done():
+    command = "touch waiting; until [ -e done ]; do sleep 0.1; done"
+    return subprocess.run(command, shell=True).returncode
+
+
+async def agent(task):
+    body = {"messages": [{"role": "user", "content": task["name"]}]}
+    await client.post(f"{task['model']}/chat/completions", json=body)
+    return {"reward": 1.0, "status": wait_until_done()}
+"""
+
+
+def test_a_command_that_a_signal_to_every_process_kills_is_repeated(folder, model):
+    folder.write(tasks_of("", 1, model=f"{model.url}/v1"))
+    (folder.path / "commands.py").write_text(COMMAND_AGENT)
+    agent = "--agent", "commands:agent"
+    with folder.start(agent=agent) as process:
+        wait_until((folder.path / "waiting").exists)
+        for pid in (*descendants(process.pid), process.pid):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        assert finish(process)[0] == 143
+    (folder.path / "done").touch()
+    assert folder.run(agent=agent)[0] == 0
+    assert [json.loads(one["result"])["status"] for one in folder.results()] == [0]
+    assert model.repeated == set()
