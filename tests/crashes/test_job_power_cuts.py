@@ -4,18 +4,14 @@ The model and an attached tool run elsewhere, so they outlive the cut.
 """
 
 import copy
-import errno
 import json
-import os
 import random
 import time
 
 import pytest
 
 from quiesce.rollouts import read
-from quiesce.storage.parts.shared_log import SYNC, LogPosition, LogWriter, line_of, lines_after
 from tests import sampling
-from tests.crashes.block_log import REFUSED
 from tests.crashes.file_systems import on_each
 from tests.jobs import attached_agents
 from tests.jobs.agents import TOOL
@@ -79,25 +75,6 @@ def test_a_job_continues_after_a_power_cut(disk, sample, tried):
                 assert train(model, live) == TRAINED, state
             safe = {call for call, at in safe_at.items() if at <= state.at}
             assert not safe & model.calls.keys(), state
-
-
-@on_each("power cuts after a failed fsync")
-def test_the_log_has_the_lines_whose_first_fsync_has_failed(disk, tried):
-    contents = [b"before", *(b"%d %b" % (n, REFUSED * 500) for n in range(4)), b"after"]
-    with disk:
-        writer = LogWriter(disk.live / "logs", "a")
-        writer.append([line_of(contents[0]), SYNC])
-        with disk.failing():
-            writer.append(list(map(line_of, contents[1:-1])))
-            with pytest.raises(OSError, match=os.strerror(errno.EIO)):
-                writer.append([SYNC])
-        writer.append([line_of(contents[-1]), SYNC])
-        synced_at = disk.now()
-        writer.close()
-        disk.unplug()
-        tried()
-        with disk.after(disk.worst_at(synced_at)) as live:
-            assert [it for _, it in lines_after(live / "logs", LogPosition("a"), None)] == contents
 
 
 @on_each("power cuts of a stream")

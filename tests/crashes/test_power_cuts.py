@@ -7,6 +7,7 @@ To show that it can fail, the same search must also detect an fsync that is left
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
 import re
@@ -19,7 +20,9 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import Root
 from quiesce.storage.parts.part import HashingWriter
+from quiesce.storage.parts.shared_log import SYNC, LogPosition, LogWriter, line_of, lines_after
 from tests import sampling
+from tests.crashes.block_log import REFUSED
 from tests.crashes.disk import Disk, State
 from tests.crashes.file_systems import on_each
 from tests.crashes.store_workload import Step, StoreWorkload, check
@@ -152,3 +155,22 @@ def test_the_search_detects_a_missing_fsync(
         found = [wrong(disk, lived.steps, state) for state in states]
         tried()
         assert re.search(LEFT_OUT[left_out], "\n".join(found)), found
+
+
+@on_each("power cuts after a failed fsync")
+def test_the_log_has_the_lines_whose_first_fsync_has_failed(disk, tried):
+    contents = [b"before", *(b"%d %b" % (n, REFUSED * 500) for n in range(4)), b"after"]
+    with disk:
+        writer = LogWriter(disk.live / "logs", "a")
+        writer.append([line_of(contents[0]), SYNC])
+        with disk.failing():
+            writer.append(list(map(line_of, contents[1:-1])))
+            with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+                writer.append([SYNC])
+        writer.append([line_of(contents[-1]), SYNC])
+        synced_at = disk.now()
+        writer.close()
+        disk.unplug()
+        tried()
+        with disk.after(disk.worst_at(synced_at)) as live:
+            assert [it for _, it in lines_after(live / "logs", LogPosition("a"), None)] == contents
