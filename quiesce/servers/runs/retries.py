@@ -288,8 +288,8 @@ class JudgedCall:
             is_up = await self._take_turn()
             if is_up and (outcome := await self._send()) is not None:
                 return outcome
-            error = self.tries.error
-            assert error is not None
+            # A suspect has no error if a late answer to its earlier run has cleared that.
+            error = self.tries.error or CallError(CANCELLED, 504, "", blame.UNKNOWN)
             failed_at_s = min(failed_at_s, call.clock_s())
             with call.waiting(), self._counting(error):
                 verdict = await self._verdict(error) if is_up else OUTAGE
