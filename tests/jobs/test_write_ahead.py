@@ -503,24 +503,29 @@ def ends_large_line(log):
     return any(len(line) > CALL_BYTES for line in log.read_bytes().split(b"\n")[:-1])
 
 
+def saves_of(job):
+    """Return a list that gets the outcome of each later save that is not skipped."""
+    saves = []
+    job.engine.listen(lambda it: isinstance(it, quiesce.Skipped) or saves.append(it))
+    return saves
+
+
 async def test_a_tail_that_outgrows_its_snapshot_brings_the_next_one(model, tmp_path):
     tasks = [{"name": "long", "size_bytes": 0}, *tasks_of(1, 6, size_bytes=SEGMENT_BYTES // 4)]
     async with job_that_logs_much(tmp_path, model, config={"max_backoff_s": 3600}) as job:
         await job.play(1, tasks[:1])
-        outcomes = []
-        job.engine.listen(outcomes.append)
+        saves = saves_of(job)
         async with playing(job, model, 2, lambda prompt, _: prompt == "long", 1, tasks=tasks):
-            await until(lambda: outcomes)
-    assert isinstance(outcomes[0], quiesce.Saved)
+            await until(lambda: saves)
+    assert isinstance(saves[0], quiesce.Saved)
 
 
 async def test_a_snapshot_leaves_out_the_journals_of_finished_rollouts(model, tmp_path):
-    outcomes = []
     # With one rollout at a time, each segment has rows that are still needed.
     async with job_that_logs_much(tmp_path, model, concurrency=1) as job:
-        job.engine.listen(outcomes.append)
+        saves = saves_of(job)
         await job.play(1, tasks_of(1, 16, size_bytes=SEGMENT_BYTES // 4))
-    assert outcomes[0].size_bytes < 2 * SEGMENT_BYTES
+    assert saves[0].size_bytes < 2 * SEGMENT_BYTES
 
 
 async def test_a_reply_is_logged_before_the_agent_acts_on_it(model, tmp_path):
