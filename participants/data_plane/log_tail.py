@@ -124,11 +124,12 @@ class SavedTail:
     It ends before the first change that belongs to a later checkpoint. It is empty if the job has
     since published another snapshot or restored one, because somebody then went back on purpose.
     Only the snapshot has shared state, so a rollout's lines end where it first uses that (F14.12).
-    One whose session has that state ends again, because only unfinished rollouts have sessions.
+    A rollout whose saved session holds that state must finish again, because a restore imports
+    only the sessions of unfinished rollouts.
 
     Attributes:
         changes: The `records` of the ledger's changes since the snapshot, in order.
-        shared_state_users: The rollouts that lack their training rows for either reason.
+        shared_state_users: The rollouts of both kinds. The tail has no training row of theirs.
     """
 
     def __init__(

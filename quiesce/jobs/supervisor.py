@@ -47,6 +47,7 @@ from quiesce.util.secrets import redacted_urls
 log = logger("quiesce.job")
 
 # Schedulers send these to every process of a job, and the trainer's last save needs the servers.
+# `_die_with_children` has the exception.
 IGNORED = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 STOP = signal.SIGHUP
 POLL_S = 0.05

@@ -113,9 +113,8 @@ class SavedFiles(Participant):
             for name in GROWING_FILES:
                 try:
                     new = await to_daemon(self._new_lines, name)
-                except (
-                    KeyError
-                ):  # Only a snapshot can begin a file that has replaced the saved one.
+                except KeyError:
+                    # A file that has replaced the saved one needs a snapshot first.
                     plane.tail.needs_snapshot.set()
                     continue
                 if new:
