@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import json
+import re
 
 import pytest
 
@@ -32,8 +33,10 @@ def saved_rows(root):
     return manifest["facts"]["data_plane"]["train_rows"]
 
 
-def logged_rows(root):
-    return sum(log.read_bytes().count(b'["train",["') for log in logs_of(root))
+def finished_rollouts(root):
+    """Return the rollouts whose rows the trainer has read. Before that, it writes them again."""
+    sealed = rb'"rollout_id": ?"(\w+)"[^{}]*"state": ?"sealed"'
+    return {name for log in logs_of(root) for name in re.findall(sealed, log.read_bytes())}
 
 
 def played_twice(model):
@@ -130,7 +133,7 @@ def test_a_run_plays_again_what_its_rows_or_its_results_have_lost(model, tmp_pat
     out = tmp_path / "out"
     model.holds = lambda prompt, turn: (prompt, turn) == ("s1t0/2", 1)
     with python(*command, cwd=tmp_path) as run:
-        wait_until(lambda: model.held and logged_rows(out) == 2)
+        wait_until(lambda: model.held and len(finished_rollouts(out)) == 2)
         damage(out, "p0_g0")
         damage(out, "p0_g2", partition="capture")
         model.release()
