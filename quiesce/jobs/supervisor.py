@@ -37,6 +37,7 @@ from quiesce.jobs.launching.interpreter import InterpreterSettings
 from quiesce.jobs.launching.servers import ServerContext, ServerSpec
 from quiesce.jobs.workers.worker_monitor import WorkerMonitor, describe_exit
 from quiesce.participants.gym.protocol import wire
+from quiesce.replay import temporary_files
 from quiesce.replay.patches.clocks import install_clocks
 from quiesce.replay.scheduler import freeze_saved_runs
 from quiesce.servers.serve import served
@@ -336,7 +337,8 @@ def main() -> None:
             platform.processor()  # SDKs would otherwise start a process for it in each server.
             gc_control.freeze()
             gc.enable()
-            ServerSupervisor(channel, specs, context, interpreter).run(trainer_pid)
+            with temporary_files.cleaning_up(context.root):
+                ServerSupervisor(channel, specs, context, interpreter).run(trainer_pid)
 
 
 if __name__ == "__main__":

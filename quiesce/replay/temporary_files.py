@@ -3,8 +3,9 @@
 A run keeps its temporary files in one folder, which is named after the history's seed, and locks
 that folder. The folder has the sticky bit for as long as nothing else may need its contents. So an
 unlocked folder with that bit was left by a process that has died, and is moved aside. Any other
-folder stays where it is, and the run takes random names. Only files that a
-checkpointed object has saved are ever deleted.
+folder stays where it is, and the run takes random names.
+
+In a job, an empty file beside such a folder names that job, which deletes what is left at its end.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ MAX_RETAINED = 64
 _LOCKED: dict[str, _Folder] = {}  # by name
 # The folders of cancelled runs stay locked, because a cache of this process may be in one of them.
 _RETAINED = deque["_Folder"]()
+_job_suffix = ""  # of the files that name this process's job
 
 
 class _Folder:
@@ -55,6 +57,7 @@ class _Folder:
     def make_permanent(self) -> None:
         with contextlib.suppress(OSError):
             os.chmod(self.path, _PERMANENT)
+        _disown(self.path)
 
     def unlock(self) -> None:
         _LOCKED.pop(self.name, None)
@@ -108,6 +111,7 @@ class TemporaryFiles:
             return False
         if self._folder.moved_aside:  # The restore recreates what it holds.
             shutil.rmtree(self._folder.moved_aside, ignore_errors=True)
+            _disown(self._folder.moved_aside)
             self._folder.moved_aside = ""
         return True
 
@@ -140,6 +144,11 @@ class TemporaryFiles:
         names = [os.fsencode(os.path.basename(path)) for path in self._paths.copy()]
         return bool(names) and any(name in text for text in texts for name in names)
 
+    def note_result(self) -> None:
+        """Keep the job from deleting the folder, even if this process dies before `close`."""
+        if (folder := self._folder) is not None:
+            _disown(folder.path)
+
     def close(self, *, has_result: bool) -> None:
         """Give up the folder once the run's code has ended. A result may name what is left."""
         with self._lock:
@@ -157,6 +166,8 @@ class TemporaryFiles:
                     return
                 folder = _RETAINED.popleft()
             folder.make_permanent()
+        else:
+            _disown(folder.path)
         folder.unlock()
 
 
@@ -167,6 +178,41 @@ def note_shared(path: str) -> None:
             folder.make_permanent()
 
 
+@contextlib.contextmanager
+def cleaning_up(root: Path) -> Iterator[None]:
+    """Delete, after the block, the folders of this job's runs that have ended without a result.
+
+    Its workers must be forked within the block, and have ended by then.
+    """
+    global _job_suffix  # noqa: PLW0603
+    _job_suffix = f".{_letters(os.path.realpath(root))[:10]}"
+    try:
+        yield
+    finally:
+        with contextlib.suppress(OSError):
+            for marker in Path(tempfile.gettempdir()).glob(f"q*{_job_suffix}"):
+                _delete(str(marker.with_suffix("")))
+
+
+def _delete(path: str) -> None:
+    with contextlib.suppress(OSError):
+        with contextlib.suppress(FileNotFoundError), _abandoned(path):
+            shutil.rmtree(path)
+        _disown(path)
+
+
+def _own(path: str) -> None:
+    if _job_suffix:
+        with contextlib.suppress(OSError):
+            os.close(os.open(path + _job_suffix, os.O_CREAT | os.O_EXCL, 0o600))
+
+
+def _disown(path: str) -> None:
+    if _job_suffix:
+        with contextlib.suppress(OSError):
+            Context().run(os.unlink, path + _job_suffix)
+
+
 def _letters(text: str) -> str:
     return base64.b32encode(hashlib.sha256(f"tempfile:{text}".encode()).digest()).decode().lower()
 
@@ -175,20 +221,30 @@ def _claim(path: str) -> _Folder:
     """Create and lock an empty folder. Raises OSError if something may still use that path."""
     aside = ""
     if os.path.lexists(path):
-        left = _Folder(path)
-        try:
-            if not left.is_replaceable or left.name in _folders_in_use(int(time.monotonic())):
-                raise FileExistsError(path)
+        with _abandoned(path):
             aside = f"{path}-{os.urandom(4).hex()}"
+            _own(aside)
             os.rename(path, aside)
-        finally:
-            left.unlock()
     os.mkdir(path, _PERMANENT)
     folder = _Folder(path)
     folder.moved_aside = aside
     _LOCKED[folder.name] = folder
+    _own(path)
     os.chmod(path, _REPLACEABLE)
     return folder
+
+
+@contextlib.contextmanager
+def _abandoned(path: str) -> Iterator[None]:
+    """Lock a dead process's folder for the block. Raises OSError if something may still use it."""
+    left = _Folder(path)
+    name = left.name.partition("-")[0]  # Processes know it by the name that it had at first.
+    try:
+        if not left.is_replaceable or name in _folders_in_use(int(time.monotonic())):
+            raise FileExistsError(path)
+        yield
+    finally:
+        left.unlock()
 
 
 @functools.lru_cache(maxsize=1)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import multiprocessing
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -285,6 +286,17 @@ async def add_up_and_clean(task, *, model, with_files):
             return await add_up(task, model=model)
     finally:
         await client.post(f"{TOOL}/add", json={"n": 0})
+
+
+async def add_up_with_notes(task, *, model):
+    """The first generation returns its folder, and the others delete theirs."""
+    folder = tempfile.mkdtemp()
+    Path(folder, "notes").touch()  # noqa: ASYNC240
+    result = await add_up(task, model=model)
+    if task["generation"]:
+        shutil.rmtree(folder)
+        return result
+    return result | {"folder": folder}
 
 
 def add_up_blocking(task, *, model):

@@ -152,6 +152,7 @@ class LoopRun(ServerRun):
     def finish(self, reply: wire.RunReply) -> None:
         """End the run with this result, and shut down its scheduler."""
         super().finish(reply)
+        self.scheduler.temporary_files.note_result()
         if reply.error is not None and self.scheduler.jobs.are_executing:
             self._stop()  # A time limit leaves the agent's thread running, and a retry may follow.
         else:
