@@ -13,8 +13,9 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
-from itertools import chain
-from typing import Any
+from itertools import chain, compress, filterfalse
+from operator import is_not, ne
+from typing import Any, NamedTuple
 
 import attrs
 from attrs import frozen
@@ -26,7 +27,16 @@ from quiesce.util import strict
 NAME = "bookkeeping"
 _LONGEST = "ledger"  # Its keys, which contain no slash, are used without a prefix.
 
-Linked = dict[str, tuple[str | None, object]]
+
+class _LinkedList(NamedTuple):
+    values: Mapping[str, object]  # None is no record.
+    links: Mapping[str, str | None]  # the key before each key
+
+
+_EMPTY = _LinkedList({}, {})
+
+Lists = Mapping[str, Mapping[str, object]]
+Linked = dict[str, _LinkedList]
 Change = dict[str, dict[str, Any] | None]
 
 
@@ -75,7 +85,7 @@ class _Line:
     record: Any
 
 
-def freeze(records: Records) -> dict[str, Mapping[str, object]]:
+def freeze(records: Records) -> Lists:
     """Return each list as immutable values by key, which `write` can store after the pause."""
     lists: dict[str, Mapping[str, object]] = {}
     for name, lines in records.items():
@@ -93,44 +103,59 @@ def _encode(name: str, lines: Iterable[Any]) -> dict[str, object]:
     return {str(number): _Encoded(strict.encoded(line, name)) for number, line in enumerate(lines)}
 
 
-def linked(lists: Mapping[str, Mapping[str, object]]) -> Linked:
-    """Return each record of `freeze` by its place, with the key of the record before it."""
-    versions: Linked = {}
-    for name, values in lists.items():
-        places = values if name == _LONGEST else map(f"{name}//".__add__, values)
-        pairs = zip(chain([None], values), values.values(), strict=False)
-        versions.update(zip(places, pairs, strict=True))
-    return versions
+def _place(name: str, key: str) -> str:
+    return key if name == _LONGEST else f"{name}//{key}"
 
 
-def _line_at(place: str, versions: Linked) -> dict[str, Any]:
-    name, key = place.split("//", 1) if "//" in place else (_LONGEST, place)
-    after, value = versions[place]
+def _line(name: str, key: str, after: str | None, value: object) -> dict[str, Any]:
     record = json.loads(value.text) if isinstance(value, _Encoded) else strict.write(value)
     return {"list": name, "key": key, "after": after, "record": record}
 
 
-def write(part: PartWriter, lists: Mapping[str, Mapping[str, object]]) -> None:
+def write(part: PartWriter, lists: Lists) -> None:
     """Write the records that differ from those of the previous snapshot."""
-    versions = linked(lists)
+    versions: dict[str, tuple[str | None, object]] = {}
+    for name, values in lists.items():
+        places = values if name == _LONGEST else map(f"{name}//".__add__, values)
+        pairs = zip(chain([None], values), values.values(), strict=False)
+        versions.update(zip(places, pairs, strict=True))
     stale, append = part.keyed(NAME, versions)
     for place in stale:
-        append(place, _line_at(place, versions))
+        name, key = place.split("//", 1) if "//" in place else (_LONGEST, place)
+        append(place, _line(name, key, *versions[place]))
+
+
+def linked(lists: Lists) -> Linked:
+    return {
+        name: _LinkedList(values, dict(zip(values, chain([None], values), strict=False)))
+        for name, values in lists.items()
+    }
 
 
 def difference(before: Linked, after: Linked) -> Change:
-    """Return the new and changed lines by their places, and None for those that are gone."""
-    changed = (place for place, version in after.items() if before.get(place) != version)
-    lines: Change = dict.fromkeys(before.keys() - after.keys())
-    return lines | {place: _line_at(place, after) for place in changed}
+    """Return the new and changed lines by their places, and None for those that are gone.
+
+    A job calls this for every line of its ledger, so no Python code runs for an unchanged record.
+    """
+    lines: Change = {}
+    for name in before | after:
+        old_values, old_links = before.get(name, _EMPTY)
+        values, links = after.get(name, _EMPTY)
+        for key in filterfalse(values.__contains__, old_values):
+            lines[_place(name, key)] = None
+        replaced = compress(values, map(is_not, values.values(), map(old_values.get, values)))
+        changed = [key for key in replaced if values[key] != old_values.get(key)]
+        moved = compress(values, map(ne, links.values(), map(old_links.get, values)))
+        for key in dict.fromkeys(chain(changed, moved)):
+            lines[_place(name, key)] = _line(name, key, links[key], values[key])
+    return lines
 
 
 def updated(saved: Iterable[Any], changes: Iterable[Change]) -> list[Any]:
     """Apply results of `difference` to a snapshot's lines, which `read` must have accepted."""
     lines: Change = {}
     for line in saved:
-        name, key = line["list"], line["key"]
-        lines[key if name == _LONGEST else f"{name}//{key}"] = line
+        lines[_place(line["list"], line["key"])] = line
     for change in changes:
         lines |= change
     return list(filter(None, lines.values()))

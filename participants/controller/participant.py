@@ -243,9 +243,7 @@ def check_index(facts: Facts, found: Facts) -> None:
 
 
 @asynccontextmanager
-async def _writing_afterwards(
-    attempt: Attempt, lists: Mapping[str, Mapping[str, object]]
-) -> AsyncIterator[None]:
+async def _writing_afterwards(attempt: Attempt, lists: bookkeeping.Lists) -> AsyncIterator[None]:
     yield
     async with attempt.part() as part:
         await attempt.in_thread(partial(bookkeeping.write, part, lists))

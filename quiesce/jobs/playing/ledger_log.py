@@ -17,6 +17,7 @@ from quiesce.fsm.ports.outcome import (
     Unresolved,
 )
 from quiesce.fsm.ports.participant import Outcome
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.controller import bookkeeping
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.data_plane.barrier import AsyncBarrier
@@ -30,6 +31,8 @@ from quiesce.util.daemons import to_daemon
 # Nobody waits for most changes, so they are collected for this long. A kill can then cost a
 # rollout its result, which a replay of its journal gives again.
 COLLECT_S = 0.1
+# A line compares the records of all rollouts, so a large job has a longer interval between lines.
+INTERVAL_PER_ROLLOUT_S = 20e-6
 
 
 class QueueingBarrier(AsyncBarrier):
@@ -54,6 +57,7 @@ class LedgerLog:
         self._tail = plane.tail
         self._commit = GroupCommit[None](self._write)
         self._last: bookkeeping.Linked | None = None
+        self._due_s = 0.0
         self._number = 0
         self._published = 0
         self._announced = 0  # the last value of `_published` that a change has had
@@ -61,6 +65,8 @@ class LedgerLog:
 
     async def flush(self) -> None:
         """Return once the log has the controller's present state. Call it outside a mutation."""
+        if (wait_s := self._due_s - now_s()) > COLLECT_S:
+            await asyncio.sleep(wait_s)
         await self._commit(())
 
     async def sync(self) -> None:
@@ -114,7 +120,9 @@ class LedgerLog:
             await self._plane.append(lines)
 
     def _add(self, *, even_if_equal: bool) -> None:
-        versions = bookkeeping.linked(bookkeeping.freeze(self._rl.state().records))
+        lists = bookkeeping.freeze(self._rl.state().records)
+        self._due_s = now_s() + INTERVAL_PER_ROLLOUT_S * len(lists["ledger"])
+        versions = bookkeeping.linked(lists)
         # No snapshot precedes the first change, so no restore needs its records.
         difference = bookkeeping.difference(self._last or versions, versions)
         if difference or even_if_equal:
