@@ -57,7 +57,6 @@ class _Folder:
     def make_permanent(self) -> None:
         with contextlib.suppress(OSError):
             os.chmod(self.path, _PERMANENT)
-        _disown(self.path)
 
     def unlock(self) -> None:
         _LOCKED.pop(self.name, None)
@@ -157,6 +156,8 @@ class TemporaryFiles:
             self._seed = ""
         if folder is None:
             return
+        if has_result:
+            _disown(folder.path)
         try:
             os.rmdir(folder.path)
         except OSError:
@@ -173,8 +174,9 @@ class TemporaryFiles:
 
 def note_shared(path: str) -> None:
     """Protect the run's folder that contains this path, if any, as another run writes there."""
-    for name in _FOLDER_NAME.findall(path):
-        if folder := _LOCKED.get(name):
+    for found in _FOLDER_NAME.finditer(path):
+        _disown(path[: found.end()])
+        if folder := _LOCKED.get(found[1]):
             folder.make_permanent()
 
 
@@ -196,7 +198,7 @@ def cleaning_up(root: Path) -> Iterator[None]:
 
 def _delete(path: str) -> None:
     with contextlib.suppress(OSError):
-        with contextlib.suppress(FileNotFoundError), _abandoned(path):
+        with contextlib.suppress(FileNotFoundError), _unused(path):
             shutil.rmtree(path)
         _disown(path)
 
@@ -221,7 +223,9 @@ def _claim(path: str) -> _Folder:
     """Create and lock an empty folder. Raises OSError if something may still use that path."""
     aside = ""
     if os.path.lexists(path):
-        with _abandoned(path):
+        with _unused(path) as left:
+            if not left.is_replaceable:
+                raise FileExistsError(path)
             aside = f"{path}-{os.urandom(4).hex()}"
             _own(aside)
             os.rename(path, aside)
@@ -235,14 +239,14 @@ def _claim(path: str) -> _Folder:
 
 
 @contextlib.contextmanager
-def _abandoned(path: str) -> Iterator[None]:
-    """Lock a dead process's folder for the block. Raises OSError if something may still use it."""
+def _unused(path: str) -> Iterator[_Folder]:
+    """Lock a folder for the block. Raises OSError if a process may still use it."""
     left = _Folder(path)
     name = left.name.partition("-")[0]  # Processes know it by the name that it had at first.
     try:
-        if not left.is_replaceable or name in _folders_in_use(int(time.monotonic())):
+        if name in _folders_in_use(int(time.monotonic())):
             raise FileExistsError(path)
-        yield
+        yield left
     finally:
         left.unlock()
 

@@ -28,8 +28,8 @@ from quiesce.storage.disk.appender import GroupCommit
 from quiesce.util import strict
 from quiesce.util.daemons import to_daemon
 
-# Nobody waits for most changes, so they are collected for this long. A kill can then cost a
-# rollout its result, which a replay of its journal gives again.
+# Nobody waits for most changes, so they are collected for at least this long. A kill can then
+# cost a rollout its result, which a replay of its journal gives again.
 COLLECT_S = 0.1
 # A line compares the records of all rollouts, so a large job has a longer interval between lines.
 INTERVAL_PER_ROLLOUT_S = 20e-6
@@ -70,8 +70,8 @@ class LedgerLog:
         await self._commit(())
 
     async def sync(self) -> None:
-        """Like `flush`, for a caller whose next action outlives a power cut."""
-        await self.flush()
+        """Like `flush`, but at once, for a caller whose next action outlives a power cut."""
+        await self._commit(())
         await self._plane.sync()
 
     def note_cut(self) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 import tempfile
+from collections import deque
 from pathlib import Path
 
 import pytest
@@ -79,3 +80,25 @@ def test_a_path_is_not_reused_while_an_orphan_may_write_there(tmp_path, first):
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=notes.parent):
         kill(files)
         assert TemporaryFiles("seed").folder(str(tmp_path)) is None
+
+
+def test_a_job_deletes_the_folders_that_nobody_needs(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(temporary_files, "MAX_RETAINED", 0)
+    monkeypatch.setattr(temporary_files, "_RETAINED", deque())
+    monkeypatch.setattr(temporary_files, "_job_suffix", "")
+    with temporary_files.cleaning_up(tmp_path / "job"):
+        for state in ("killed", "cancelled", "finished", "killed after its result", "shared"):
+            files = TemporaryFiles(state)
+            (notes := Path(files.folder(str(tmp_path)), state)).touch()
+            if state == "killed after its result":
+                files.note_result()
+            if state.startswith("killed"):
+                kill(files)
+            else:
+                files.close(has_result=state == "finished")
+            if state == "shared":
+                note_shared(str(notes))
+    left = {path.name for path in tmp_path.glob("*/*")}
+    assert left == {"finished", "killed after its result", "shared"}
+    assert len(os.listdir(tmp_path)) == 3
