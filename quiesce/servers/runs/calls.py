@@ -20,14 +20,14 @@ from quiesce.models.apis.prompts import short_request
 from quiesce.models.apis.sse import is_stream
 from quiesce.participants.gym.client.client import NEVER_SENT
 from quiesce.participants.gym.client.connections import has_whole_body, read_content
-from quiesce.participants.gym.protocol import branching, recovery, weights, wire, work
+from quiesce.participants.gym.protocol import branching, ends, recovery, weights, wire, work
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.model_routes import generates, suits_any_replica
 from quiesce.replay import other_hosts
 from quiesce.replay.work_time import OpenCall, Work
 from quiesce.servers.hold.gate import GateView
 from quiesce.servers.http import correction
-from quiesce.servers.runs import call_errors, retries, suspects
+from quiesce.servers.runs import call_errors, retries, stored_responses, suspects
 from quiesce.servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce.servers.runs.service_router import ServiceRouter
 from quiesce.storage.journal.journal import Entry, Failure
@@ -75,7 +75,7 @@ class CallSender:
 
         async def send() -> Outcome:
             try:
-                return await self._send_to_policy(entry, request)
+                return await self._send_or_rebuild(entry, request)
             except asyncio.CancelledError:
                 self.abandon(entry)
                 raise
@@ -83,6 +83,25 @@ class CallSender:
         send_in_time = partial(self._in_time, entry, request, send)
         outcome = await self._with_retries(entry, request, kind_at_policy(request), send_in_time)
         return outcome, dict(outcome.headers).get(wire.ROW) if isinstance(outcome, Reply) else None
+
+    async def _send_or_rebuild(self, entry: Entry, request: httpx.Request) -> Outcome:
+        """Send a call, and again with its whole input if its server has lost the earlier part."""
+        if not stored_responses.may_be_named_by(request):
+            return await self._send_to_policy(entry, request)
+        request.headers[wire.DIGEST] = entry.digest  # The policy server takes both for one call.
+        outcome = await self._send_to_policy(entry, request)
+        if not stored_responses.is_lost(outcome, self._run.journal):
+            return outcome
+        body = stored_responses.with_whole_input(request.content, self._run.journal.record())
+        if body is None:
+            return outcome
+        stale = b"content-length", wire.HOLDS_IMAGES.encode()
+        headers = replace_headers(request.headers.raw, {}, without=stale)
+        whole = httpx.Request(
+            "POST", request.url, headers=headers, content=body, extensions=request.extensions
+        )
+        rebuilt = await self._send_to_policy(entry, whole)
+        return outcome if stored_responses.is_refusal(rebuilt) else rebuilt
 
     async def _in_time(
         self, _entry: Entry, _request: httpx.Request, send: Callable[[], Awaitable[Outcome]], /
@@ -158,6 +177,10 @@ class CallSender:
             self._unsettled[call.number] = judged
         if outcome.good and server in router.unsaved and router.retries.repeats:
             self._session_used_s[server] = now_s()
+        may_have_restarted = run.plan.journal is not None or judged.has_seen_outage
+        if kind != "tool" and may_have_restarted and stored_responses.is_lost(outcome, run.journal):
+            cause: ends.Cause = ends.MODEL_SERVER if server == router.policy else ends.TOOL_SERVER
+            return stored_responses.as_outage(outcome, cause)
         return outcome
 
     @contextlib.contextmanager

@@ -273,6 +273,11 @@ class JudgedCall:
         self._has_lease = False
         self._sending_since_s: float | None = None  # on the call's clock
 
+    @property
+    def has_seen_outage(self) -> bool:
+        """Whether its server has ever failed a probe of this process."""
+        return self._service.failed_at_s > -math.inf
+
     async def outcome(self) -> Outcome:
         """Send the call until there is an outcome for the agent. Raises NeedsRepair."""
         try:
