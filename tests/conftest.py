@@ -6,6 +6,7 @@ import gc
 import logging
 import os
 import secrets
+import signal
 import tempfile
 from collections.abc import Iterator
 from itertools import chain
@@ -55,6 +56,8 @@ def anyio_backend() -> str:
 
 def pytest_configure(config) -> None:
     own_mounts.have()
+    # A shell that starts the tests in the background makes them, and their children, ignore SIGINT.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     answer_errors_without_threads()
     stop_timers_before_loops_close()
     # At Ray's default of 15, its workers get hardly any CPU beside another test.

@@ -38,7 +38,12 @@ async def playing(job, model, step=1, holds=lambda _, turn: turn == 2, held=4, *
 
 def crash(folder):
     """Return a copy of the folder, as a kill would leave it now."""
-    return Path(shutil.copytree(folder, folder.with_name("crashed")))
+
+    def copy(source, target):
+        with contextlib.suppress(FileNotFoundError):  # A thread may rename its temporary file.
+            shutil.copy2(source, target)
+
+    return Path(shutil.copytree(folder, folder.with_name("crashed"), copy_function=copy))
 
 
 def a_worker():

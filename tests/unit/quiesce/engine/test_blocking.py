@@ -210,13 +210,8 @@ def test_ctrl_c_during_a_save_releases_the_participants() -> None:
 
     participant, store = Straggler("sandboxes"), MemoryStore()
     made = BlockingEngine(Config(), store, [participant])
-    # A shell that starts the tests in the background makes them ignore SIGINT.
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        with pytest.raises(KeyboardInterrupt), closing(made):
-            made.save()
-    finally:
-        signal.signal(signal.SIGINT, before)
+    with pytest.raises(KeyboardInterrupt), closing(made):
+        made.save()
     assert not participant.is_held
     assert store.disk.snapshots == {}
 
