@@ -119,7 +119,7 @@ def _take_turns(plane: LogDataPlane, journals: dict[str, list[str]], turn: int) 
 
 
 async def simulate(root: Path, count: int, repeats: int) -> list[tuple[float, float]]:
-    """Return the seconds of each save after the first, and those of logging the ledger then."""
+    """Return the seconds of each save after the first, and the CPU time of a ledger line."""
     nodes = Nodes(count)
     plane = LogDataPlane(root)
     token = BACKEND.set(lambda *_: (nodes, LogPart(plane)))
@@ -155,5 +155,5 @@ async def simulate(root: Path, count: int, repeats: int) -> list[tuple[float, fl
                     raise RuntimeError(f"A simulated save did not save every rollout: {saved}")
                 with timed() as logging:
                     await rl.log.flush()
-                results.append((saving.took_s, logging.took_s))
+                results.append((saving.took_s, logging.cpu_s))
     return results[1:]
