@@ -21,12 +21,13 @@ from quiesce.models.apis.content import (
 )
 from quiesce.models.apis.replies import Tokens, body_text
 from quiesce.models.apis.requests import Request
-from quiesce.participants.histories.history import History, requests_of, turns_of
+from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.histories.local_calls import as_model_request, with_json_replies
 from quiesce.participants.histories.prompt_diff import Prompt, PromptDiff, PromptDiffer
 from quiesce.storage.journal.inert_pickle import json_of_pickle
 from quiesce.storage.journal.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.storage.journal.program_journal import SHELL, ProgramJournal
+from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.storage.journal.values import without_pickle
 from quiesce.util.json_values import mapping, mappings
 from quiesce.util.reply import PICKLED, Reply

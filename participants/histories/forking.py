@@ -12,7 +12,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.models.apis.api import Action, ToolCall
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
-from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of, turns_of
+from quiesce.participants.histories.history import NO_JOURNAL, History, turns_of
 from quiesce.storage.journal.journal import (
     REPLY,
     SHARED,
@@ -26,6 +26,7 @@ from quiesce.storage.journal.journal import (
 from quiesce.storage.journal.program_journal import fork_details
 from quiesce.storage.journal.recorder import RECORDERS
 from quiesce.storage.journal.records import decode_journal, encode_journal
+from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.storage.journal.seeds import derived_seed, new_seed
 from quiesce.util.json_values import json_of, mapping
 from quiesce.util.reply import Reply, call_number

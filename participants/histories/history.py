@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Literal
 
 from attrs import field, frozen
@@ -11,7 +11,6 @@ from attrs import field, frozen
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.ends import End, end_of
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.storage.journal.deltas import Patcher, without_excerpts
 from quiesce.storage.journal.journal import Beginning, Entry, Record
 from quiesce.storage.journal.records import decode_journal
 from quiesce.storage.journal.values import EncodedTask
@@ -87,15 +86,3 @@ class History:
 def turns_of(journal: Record) -> list[Entry]:
     """Return the finished model calls, including responses that were supplied to forks."""
     return [entry for entry in journal.entries if entry.committed or entry.supplied]
-
-
-def requests_of(journal: Record) -> Iterator[tuple[Entry, str | None]]:
-    """Yield each call with its request body, or None if none was recorded, as for a step.
-
-    Raises:
-        ValueError: A recorded body cannot be reconstructed.
-    """
-    bodies = Patcher()
-    for entry in journal.entries:
-        patch = without_excerpts(entry.request)
-        yield entry, bodies.text(entry.number, patch) if patch else None

@@ -11,7 +11,8 @@ from attrs import evolve
 from quiesce.models.images import ImageIds, image_json, images_in
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.histories.history import History, requests_of
+from quiesce.participants.histories.history import History
+from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.util.json_values import json_of, mapping
 
 

@@ -10,9 +10,10 @@ from attrs import evolve
 
 from quiesce.models.trained_models import TrainedModels, model_of
 from quiesce.participants.histories.forking import ForkPoint
-from quiesce.participants.histories.history import History, requests_of
+from quiesce.participants.histories.history import History
 from quiesce.storage.journal.journal import REPLY, Entry, Record, as_unused, truncated
 from quiesce.storage.journal.records import encode_journal
+from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.storage.journal.saved_calls import has_tool_results, is_model_call
 from quiesce.storage.journal.unrecorded import EVENT, Unrecorded
 from quiesce.util.json_values import json_of, mapping

@@ -9,8 +9,9 @@ from attrs import frozen
 from quiesce.checks.differences import first_difference
 from quiesce.checks.replay_check.causes import ACT_RETURNS, describe, explain_bodies
 from quiesce.checks.replay_check.verdict import Act
-from quiesce.participants.histories.history import requests_of, turns_of
+from quiesce.participants.histories.history import turns_of
 from quiesce.storage.journal.journal import Entry, Record
+from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.storage.journal.unrecorded import possible_rerun_reason
 
 CONTEXT_CHARS = 50

@@ -12,9 +12,9 @@ from quiesce import rollouts
 from quiesce.models.apis import APIS, sse
 from quiesce.models.apis.scripted import response_to
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.histories.history import requests_of
 from quiesce.storage.journal.credentials import recorded_body
 from quiesce.storage.journal.deltas import Patcher
+from quiesce.storage.journal.request_bodies import requests_of
 from tests.branches.job import PARENT, ForkableJob
 from tests.recovery.job import simulated
 

@@ -13,8 +13,9 @@ from quiesce.checks.replay_check.server import IssuedCall, Stop
 from quiesce.checks.replay_check.verdict import (
     Act,
 )
-from quiesce.participants.histories.history import History, requests_of
+from quiesce.participants.histories.history import History
 from quiesce.storage.journal.journal import JOB_EVENT, REPLY, STEP, TIMER, Entry
+from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.storage.journal.url_keys import masked_error, masked_result
 
 ACT_RETURNS, ACT_RAISES, ACT_WAITS = Act("returns"), Act("raises"), Act("waits")

@@ -34,13 +34,14 @@ from quiesce.checks.replay_check.verdict import (
     verdict_at,
 )
 from quiesce.participants.gym.protocol.wire import RAN_AGAIN, RunReply
-from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of
+from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.sandboxes.program.server import ProgramServer, ProgramSettings
 from quiesce.servers.agent.server import AgentServer, AgentSettings
 from quiesce.servers.hold.routes import ControlPlane
 from quiesce.servers.runs.options import Loop
 from quiesce.servers.runs.server import RunServer
 from quiesce.storage.journal.journal import Kind
+from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.storage.journal.unrecorded import rerun_reason
 from quiesce.storage.journal.url_keys import masked_error
 

@@ -33,7 +33,7 @@ from quiesce.checks.replay_check.verdict import (
     timed_out,
     verdict_at,
 )
-from quiesce.participants.histories.history import History, requests_of
+from quiesce.participants.histories.history import History
 from quiesce.participants.local.exchange import imported, readable_result
 from quiesce.participants.local.history import RECORDED, LocalHistory
 from quiesce.participants.local.history_store import HistoryStore
@@ -41,6 +41,7 @@ from quiesce.participants.local.playing import ActiveRun
 from quiesce.participants.local.run import LocalRun, RunOptions, StartOver
 from quiesce.storage.journal.credentials import recorded_body
 from quiesce.storage.journal.journal import Entry
+from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.storage.journal.url_keys import masked_error, masked_result
 from quiesce.util.daemons import to_daemon
 

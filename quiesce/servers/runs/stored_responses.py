@@ -14,10 +14,10 @@ from attrs import evolve
 
 from quiesce.models.apis import replies, responses
 from quiesce.participants.gym.protocol import blame, ends
-from quiesce.participants.histories.history import requests_of
 from quiesce.replay.digests import BodyDigests
 from quiesce.servers.runs.call_errors import Outcome
 from quiesce.storage.journal.journal import Entry, Journal, Record
+from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.util.json_values import json_of, mapping
 from quiesce.util.reply import Reply
 

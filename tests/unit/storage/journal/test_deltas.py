@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.agents import SavedRun, read_runs
-from quiesce.participants.histories.history import requests_of
 from quiesce.servers.runs.saved import journal_line
 from quiesce.storage.journal import deltas
 from quiesce.storage.journal.deltas import PatchedReply, Patcher, find_repeats
@@ -27,6 +26,7 @@ from quiesce.storage.journal.journal import (
     truncated,
 )
 from quiesce.storage.journal.records import decode_journal, encode_journal
+from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.util.reply import Reply
 
 IDS = random.Random(1).choices(range(150_000), k=40_000)
