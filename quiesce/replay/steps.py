@@ -54,6 +54,7 @@ from quiesce.storage.journal.unrecorded import (
     STEP_FILES,
     STEP_FILES_ADVICE,
     Unrecorded,
+    step_change,
 )
 from quiesce.storage.upgrade.moved import recorded_name
 from quiesce.util.reply import PICKLED, Reply
@@ -63,9 +64,9 @@ MAX_COMPARED = 2_000  # objects in a step's inputs, which are read before and af
 INTERRUPTED = Unrecorded(CONNECTION, "has a step with a connection, which a crash has interrupted")
 EXPIRED = Unrecorded(CONNECTION, "has a step with a connection, which has failed after a crash")
 _CHANGES = (
-    "A restore skips the step, and so loses any change that it makes. The reward may then be "
-    "wrong, so the row is marked `uncertain_session`. Return the new values from the step, or use "
-    "`checkpointed`. Keep counters, caches and large data in globals."
+    "Its steps run again too, and it cannot be forked after this one. To avoid that, return the "
+    "new values from the step, or use `checkpointed`. Keep counters, caches and large data in "
+    "globals."
 )
 
 
@@ -114,7 +115,7 @@ def step[**P, T](
     can be made, a restored rollout runs its steps again.
 
     A restore skips the function, so it should change no memory that the agent reads later. If it
-    changes its arguments, object or closure, a restored rollout is marked `uncertain_session`.
+    changes its arguments, object or closure, a restored rollout runs its steps again.
 
     Args:
         work: The function, which sees the real clock and real ids. A coroutine function stays
@@ -354,7 +355,7 @@ class StepCall:
                 self.note_change("arguments, object or closure change during it, or are returned")
 
     def note_change(self, what: str) -> None:
-        self.run.note_unrecorded(STEP_CHANGE, f"has the step {self.name}, whose {what}", _CHANGES)
+        self.run.note_unrecorded(*step_change(self.name, what), _CHANGES)
 
     # -- connections ------------------------------------------------------------------------------
 

@@ -8,7 +8,13 @@ from attrs import evolve, field, frozen
 
 from quiesce.storage.journal.journal import Journal, Record, truncated
 from quiesce.storage.journal.saved_calls import can_rerun_objects
-from quiesce.storage.journal.unrecorded import EVENT, STEP_FILES, rerun_reason, side_effect
+from quiesce.storage.journal.unrecorded import (
+    EVENT,
+    STEP_CHANGE,
+    STEP_FILES,
+    rerun_reason,
+    side_effect,
+)
 
 MAX_GO_BACKS = 3  # a loop whose replay keeps diverging starts over
 
@@ -64,7 +70,8 @@ class ResumePlan:
             return self
         # A step may have set up the process or the server that the loop converses with.
         has_set_up = self._has_step_files or (lacks_order and side_effect(actions))
-        needs_steps = has_set_up and not self.is_fork
+        has_changed_memory = any(action.kind == STEP_CHANGE for action in actions)
+        needs_steps = (has_set_up or has_changed_memory) and not self.is_fork
         return evolve(
             self, way="rerun_with_steps" if needs_steps else "rerun", sessions="rebuild_on_demand"
         )

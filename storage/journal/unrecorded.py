@@ -25,7 +25,7 @@ WRITE: Final = "write"  # It creates, changes or removes any other, outside its 
 STEP_CONNECTION: Final = "step_connection"
 STEP_CHANGE: Final = "step_change"  # A step may have changed what it was given.
 MEETING: Final = "meeting"  # It meets other rollouts in memory.
-_ONLY_DOUBTS = STEP_CONNECTION, STEP_CHANGE, MEETING
+_ONLY_DOUBTS = STEP_CONNECTION, MEETING
 # A step or tool works on its temporary files, which are lost, or a step's outcome is not saved.
 STEP_FILES: Final = "step_files"
 STEP_FILES_ADVICE = (
@@ -46,6 +46,19 @@ NEW_SESSIONS = Unrecorded(EVENT, "has used its tools or steps during an outage")
 DIVERGED = Unrecorded(EVENT, "did not repeat its saved calls")
 
 
+def step_change(step: str, what: str) -> Unrecorded:
+    return Unrecorded(STEP_CHANGE, f"has the step {step}, whose {what}")
+
+
+def is_first_to_change(step: str, actions: Iterable[Unrecorded]) -> bool:
+    """Return whether this is the first step that may have changed its inputs.
+
+    A journal has its name only in the words of `step_change`.
+    """
+    kind, words = step_change(step, "")
+    return any(each.kind == kind and each.what.startswith(words) for each in actions)
+
+
 def rerun_reason(actions: Iterable[Unrecorded]) -> str | None:
     """Return the action because of which a rollout runs again instead of being replayed, if any.
 
@@ -62,4 +75,5 @@ def possible_rerun_reason(actions: Sequence[Unrecorded]) -> str | None:
 
 def side_effect(actions: Iterable[Unrecorded]) -> str | None:
     """Return the first action whose effect may outlive a crash and then be repeated, if any."""
-    return next((each.what for each in actions if each.kind not in (EVENT, *_ONLY_DOUBTS)), None)
+    in_memory = EVENT, STEP_CHANGE, *_ONLY_DOUBTS
+    return next((each.what for each in actions if each.kind not in in_memory), None)

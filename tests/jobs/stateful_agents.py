@@ -6,6 +6,7 @@ import random
 import time
 import uuid
 from collections import Counter
+from contextvars import ContextVar
 
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse
@@ -14,6 +15,7 @@ from starlette.routing import Route
 from quiesce.gym import step
 from tests.jobs.agents import TOOL, client
 
+ITEMS = ContextVar("items")  # It is no input of a step, so quiesce does not see it change.
 generator = random.Random(0)
 dice = Starlette(routes=[Route("/", lambda _: JSONResponse(random.random()), methods=["POST"])])
 
@@ -36,17 +38,17 @@ async def _post(url):
 
 
 @step
-async def _add(items, item):
-    items.add(item)
+async def _add(item):
+    ITEMS.get().add(item)
 
 
 async def report_lost_state(task, *, model):
     """Its result is always the same, but a replay lacks the items that it counts for the tool."""
-    items = set()
+    ITEMS.set(items := set())
     for turn in range(2):
         body = {"model": "m", "messages": [{"role": "user", "content": str(turn)}]}
         await client.post(f"{model}/chat/completions", json=body)
-        await _add(items, turn)
+        await _add(turn)
     await client.post(TOOL, json=len(items))
     return 1.0
 
@@ -55,7 +57,7 @@ async def play(task, *, model, server):
     style = task["style"]
     goal = generator.random() if style == "own generator" else 0
     name = random.randint(0, 10**9) if style == "session named by random" else uuid.uuid4().hex
-    items = set()
+    ITEMS.set(items := set())
     for turn in range(2):
         prompt = f"{style} {turn}"
         if style == "time in prompt":
@@ -81,5 +83,5 @@ async def play(task, *, model, server):
             case "step applied twice":
                 goal += await step(_post, repeatable=True)(f"{server}/{name}")
             case "step with state":
-                await _add(items, turn)
+                await _add(turn)
     return {"reward": goal + len(items), "pid": os.getpid()}

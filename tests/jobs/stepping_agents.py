@@ -41,3 +41,21 @@ async def exits(task, *, url):
         step(sys.exit)(1)
     except SystemExit as error:
         return error.code
+
+
+async def fills_basket(task, *, url):
+    """Look at a price in each of three turns, and put it into the basket from the second on."""
+    basket = []
+    messages = [{"role": "user", "content": "go"}]
+
+    @step
+    def buy(item):
+        basket.append(item)
+
+    for turn in range(3):
+        reply = (await client.post(url, json={"messages": messages})).json()
+        price = step(len)(reply["choices"][0]["message"]["content"])
+        if turn:
+            buy(price)
+        messages += [reply["choices"][0]["message"], {"role": "user", "content": str(price)}]
+    return len(basket)

@@ -71,8 +71,8 @@ async def test_a_repeatable_step_is_repeated_alone(crash):
     assert not await crash("repeatable", saved=2, killed=3, has_log=False, is_doubtful=False)
 
 
-async def test_a_step_that_changes_its_object_is_marked(crash):
-    assert not await crash("counted", saved=2, killed=3, is_doubtful=True)
+async def test_a_step_that_changes_its_object_runs_again_in_a_new_session(crash):
+    assert await crash("counted", saved=2, killed=3, is_doubtful=False)
 
 
 async def test_a_session_that_expired_is_not_scored(crash):

@@ -48,8 +48,8 @@ from quiesce.storage.journal.unrecorded import (
     CONNECTION,
     DIVERGED,
     MEETING,
-    STEP_CHANGE,
     STEP_CONNECTION,
+    is_first_to_change,
     side_effect,
 )
 from quiesce.util import open_files
@@ -309,12 +309,14 @@ class LoopRun(ServerRun):
         return self.plan.cause in _AFTER_A_CRASH and not self.journal.forks
 
     def note_step(self, entry: Entry) -> None:
-        """Note that the loop calls one of the user's steps."""
+        """Note that the loop calls one of the user's steps. Raises if a fork must not skip it."""
         scheduler = self.scheduler
         is_skipped = entry.outcome is not None
         if not entry.route.startswith((PICKLED_OBJECT, ATTACHED_OBJECT)):
             self.has_steps = True
-            scheduler.has_unchecked_session |= is_skipped and scheduler.has_noted(STEP_CHANGE)
+        actions = self.journal.unrecorded
+        if is_skipped and self.plan.is_fork and is_first_to_change(entry.route, actions):
+            raise self.diverge(f"it would skip the step {entry.route}, which may change its inputs")
         scheduler.has_skipped_step |= is_skipped
         self.open_step_marks()
 

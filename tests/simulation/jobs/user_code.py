@@ -133,7 +133,7 @@ async def use_tool(task, session, request):
             if task["tool"] == "function":
                 return await execute([], request)
             if task["tool"] == "step":
-                return await step(execute)([], request)
+                return await execute_in_step(request)
             body = {**request, "timeout_s": timeout_of(task, "tool")}
             if task["tool"] == "client":
                 return await session.execute(body)
@@ -194,6 +194,11 @@ async def execute(history, request):
     output = str([value for terminal, value in history if terminal == request["terminal"]])
     await asyncio.sleep(request["takes_s"])
     return output
+
+
+@step
+async def execute_in_step(request):
+    return await execute([], request)
 
 
 def flaw_of(value):

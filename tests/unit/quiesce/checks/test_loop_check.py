@@ -17,6 +17,7 @@ from quiesce.servers.resource.server import ResourceServer
 from quiesce.storage.journal.journal import Journal
 from quiesce.testing import ToolCall, check_loop
 from tests.gym_world import Counter
+from tests.harness.tally import Tally
 from tests.jobs import drilled_agents
 
 MODEL = ["one", "two", "three"]
@@ -190,7 +191,7 @@ def test_an_effect_applied_twice_is_detected():
 
 
 def test_steps_count_as_effects():
-    done = []
+    done = Tally()
 
     @step
     def grade(text):
@@ -201,7 +202,7 @@ def test_steps_count_as_effects():
         return [grade(await ask(http, "a")), grade(await ask(http, "b"))]
 
     assert check_loop(graded, model=MODEL).count("exact") == 2
-    assert done == ["one", "two"] * 3, "once in the whole run, and once in each that was cut"
+    assert done.items == ["one", "two"] * 3, "once in the whole run, and once in each that was cut"
 
 
 @pytest.mark.parametrize(

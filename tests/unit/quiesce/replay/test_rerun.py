@@ -23,6 +23,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.replay.context import current_run
 from quiesce.storage.journal.unrecorded import CONNECTION, EVENT, NEW_PATH, PROCESS, WRITE
 from tests.gym_world import code
+from tests.harness.tally import Tally
 from tests.unit.quiesce.replay.crashing import MODEL_S, Crashes, chat
 
 
@@ -241,7 +242,7 @@ def test_replay_effects_keeps_the_replies_to_prompts_with_ids(tmp_path, kind):
     ("kind", "last", "executions"), [(PROCESS, "b", 1), (PROCESS, "X", 2), (CONNECTION, "b", 2)]
 )
 def test_a_step_is_repeated_if_the_run_may_need_its_effect(tmp_path, kind, last, executions):
-    executed = []
+    executed = Tally()
 
     async def agent(http, life):
         step(executed.append)(None)
@@ -249,7 +250,7 @@ def test_a_step_is_repeated_if_the_run_may_need_its_effect(tmp_path, kind, last,
 
     played = Crashes(tmp_path, agent, 25, kind=kind)
     assert played.tokens == ([0, 1, 2] if last == "b" else [0, 2, 3])
-    assert len(executed) == executions
+    assert len(executed.items) == executions
 
 
 class Box:
@@ -292,7 +293,7 @@ def test_a_step_accepts_inputs_that_cannot_be_printed(tmp_path):
 
 
 def test_a_call_that_timed_out_is_no_difference(tmp_path):
-    executed = []
+    executed = Tally()
 
     async def agent(http, life):
         step(executed.append)(None)
@@ -301,7 +302,7 @@ def test_a_call_that_timed_out_is_no_difference(tmp_path):
         await saying("abc")(http, 0)
 
     assert Crashes(tmp_path, agent, 15).reply.resumptions["ran_again"] == (1,)
-    assert len(executed) == 1
+    assert len(executed.items) == 1
 
 
 @pytest.mark.parametrize(("header", "applied"), [("x-session", 2), ("x-request-id", 1)])

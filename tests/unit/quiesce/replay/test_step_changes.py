@@ -1,4 +1,4 @@
-"""A restore that loses what a step has changed in the values that it was given is marked."""
+"""A restore runs the steps again if one may have changed the values that it was given."""
 
 import asyncio
 import contextlib
@@ -124,14 +124,14 @@ def add_by_rebinding(held):
         "file",
     ],
 )
-def test_a_lost_change_is_marked(tmp_path, act):
-    assert play(tmp_path, act)[1] == {"uncertain_session"}
+def test_a_restore_repeats_a_change(tmp_path, act):
+    (calm := tmp_path / "calm").mkdir()
+    undisturbed, _ = play(calm, act, crash_after_s=1000)
+    assert play(tmp_path, act) == (undisturbed, {"ran_again"})
 
 
-def test_a_rerun_that_skips_the_change_is_marked(tmp_path):
-    result, marks = play(tmp_path, step(add), kind=PROCESS)
-    assert result != 3
-    assert "uncertain_session" in marks
+def test_a_rollout_that_runs_again_for_another_reason_repeats_the_change_too(tmp_path):
+    assert play(tmp_path, step(add), kind=PROCESS) == (3, {"ran_again", "repeated_effects"})
 
 
 def test_a_result_that_cannot_be_read_does_not_fail_its_step(tmp_path):
@@ -150,7 +150,7 @@ def test_a_rollout_without_a_crash_is_not_marked(tmp_path):
     assert play(tmp_path, step(add), crash_after_s=1000) == (3, set())
 
 
-def test_a_step_that_only_uses_its_clients_and_locks_is_not_marked(tmp_path):
+def test_a_step_that_only_uses_its_clients_and_locks_is_replayed(tmp_path):
     def depth(level):
         return level and depth(level - 1)
 
@@ -177,8 +177,8 @@ def test_a_step_that_only_uses_its_clients_and_locks_is_not_marked(tmp_path):
     ],
     ids=["opaque", "large", "database", "cursor", "bytes", "app"],
 )
-def test_a_change_that_cannot_be_read_is_marked(tmp_path, act):
-    assert play(tmp_path, act)[1] == {"uncertain_session"}
+def test_a_restore_repeats_a_step_whose_inputs_cannot_be_read(tmp_path, act):
+    assert play(tmp_path, act)[1] == {"ran_again"}
 
 
 def test_a_method_is_called_again_if_its_argument_cannot_be_compared(tmp_path):

@@ -16,6 +16,7 @@ from quiesce.replay import step_values
 from quiesce.replay.step_values import Ending
 from quiesce.util.reply import PICKLED, Reply
 from tests.gym_world import GymHarness
+from tests.harness.tally import Tally
 from tests.unit.quiesce.replay.crashing import Crashes, chat
 
 KEY = "sk-4f9a8b7c6d5e4f3a2b1c0d9e8f7a6b5c"
@@ -92,15 +93,15 @@ UNSAVED = {
 }
 
 
-def play(root, value, way="loop"):
+def play(root, value, way="loop", value_in=lambda value: value):
     """Return a restored rollout, what its step gave it in each life, and the step's calls."""
     seen = []
-    calls = []
+    calls = Tally()
 
     @step
     def work():
         calls.append(None)
-        return giving(value)
+        return giving(value_in(value))
 
     @step
     async def work_async():
@@ -117,13 +118,15 @@ def play(root, value, way="loop"):
             seen.append(described(work))
         return [await chat(http, "a"), await chat(http, "b")]
 
-    return Crashes(root, agent, 15, kind=None), seen, len(calls)
+    return Crashes(root, agent, 15, kind=None), seen, len(calls.items)
 
 
 @pytest.mark.parametrize("way", ["loop", "async", "thread"])
 @pytest.mark.parametrize("value", SAVED, ids=lambda value: type(value).__name__)
 def test_a_restore_gives_an_equal_outcome_without_a_call(tmp_path, value, way):
-    played, seen, calls = play(tmp_path, value, way)
+    given = Tally()  # A step that returns a part of its closure runs again.
+    given.append(value)
+    played, seen, calls = play(tmp_path, given, way, lambda given: given.items[0])
     assert seen == [described(lambda: giving(value))] * 2
     assert calls == 1
     assert "ran_again" not in played.reply.resumptions
@@ -142,7 +145,7 @@ def test_a_step_whose_outcome_cannot_be_saved_runs_again(tmp_path, monkeypatch, 
 @pytest.mark.parametrize("way", ["loop", "async", "thread"])
 def test_a_step_whose_pickle_no_longer_loads_runs_again(tmp_path, monkeypatch, way):
     monkeypatch.setattr(step_values, "ending_of", lambda _: None)
-    played, seen, calls = play(tmp_path, Hit(1), way)
+    played, seen, calls = play(tmp_path, 1, way, Hit)
     assert seen == [repr(Hit(1))] * 2
     assert calls == 2
     assert played.prompts == ["a", "b"]

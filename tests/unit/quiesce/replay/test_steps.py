@@ -17,11 +17,12 @@ from quiesce.replay.patches import clocks
 from quiesce.replay.steps import step
 from quiesce.storage.journal.records import OLDER_FORM
 from tests.gym_world import GymHarness, fence
+from tests.harness.tally import Tally
 from tests.unit.quiesce.replay.support import ASK, restored, saved_at_the_model
 
 
 async def test_a_step_runs_once_and_its_result_is_replayed(tmp_path):
-    done = []
+    done = Tally()
 
     @step
     async def draws(n):
@@ -48,7 +49,7 @@ async def test_a_step_runs_once_and_its_result_is_replayed(tmp_path):
     again = await restored(tmp_path, loop, snapshot, saved)
     assert again.result == whole
     assert [n for _, n in whole] == [1, 1, 2]
-    assert done == [1, 1, 2, "fails"]
+    assert done.items == [1, 1, 2, "fails"]
 
 
 def test_outside_a_run_a_step_is_a_plain_call():
