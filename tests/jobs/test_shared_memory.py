@@ -448,3 +448,20 @@ async def test_an_evaluation_is_refused_for_a_shared_queue_but_not_for_its_own(m
         model.release()
         await playing
     assert alone.reward == -1
+
+
+async def test_an_evaluation_that_times_out_is_refused_unless_it_has_made_a_call(
+    model, new_job, tmp_path
+):
+    task = {"name": "train", "lock": str(tmp_path / "shared")}
+    hold(model, "train", "")
+    async with new_job(agent=sharing_agents.take_file, group_size=1, timeout_s=6) as job:
+        playing = asyncio.create_task(job.play(1, [task]))
+        await until(lambda: model.held)
+        async with job.engine.paused("evaluation", generations="abort"):
+            with pytest.raises(JobError, match="paused"):
+                await job.evaluate([task])
+            [[slow]] = await job.evaluate([task | {"lock": str(tmp_path / "own")}])
+        model.release()
+        await playing
+    assert slow.end == "timeout"

@@ -49,6 +49,11 @@ PAUSED_PEER = (
     "It waits in memory, and seems to need something that a paused rollout holds, such as a "
     "semaphore. Evaluate outside the pause, or give evaluations their own."
 )
+NO_CALL_IN_PAUSE = (
+    "One of its rollouts has reached `timeout_s` before its first call to a model or a tool, so it "
+    "may have waited for a paused rollout. Evaluate outside the pause, or share no limit with the "
+    "training rollouts."
+)
 
 
 @define(eq=False)
@@ -251,6 +256,8 @@ class MemoryWaits:
     def review(self, run: LoopRun, error: RunError | None) -> None:
         """Cancel a run whose code has ended, if a wait that quiesce caused has shaped its end."""
         meetings.review(run.scheduler)
+        if run.during_pause and not run.over and _has_timed_out_before_calls(run, error):
+            run.cancel(wire.NEEDS_PAUSED, NO_CALL_IN_PAUSE)
         if not run.over and self._may_be_out_of_order(run):
             run.note_doubt(wire.UNCERTAIN_SESSION)
         if self._lacks_steps(run) and not run.over and _has_waited_in_step(run, error):
@@ -512,6 +519,13 @@ def _needs_checks(run: LoopRun) -> bool:
     return not run.over and bool(
         run.group or run.during_pause or not run.scheduler.replayed.is_set()
     )
+
+
+def _has_timed_out_before_calls(run: LoopRun, error: RunError | None) -> bool:
+    """Return whether no sample can have caused a timeout. A step may only take a permit."""
+    if error is None or error.kind != TIMEOUT:
+        return False
+    return all(entry.server == STEP for entry in run.journal.record().entries)
 
 
 def _is_in_steps(run: LoopRun) -> bool:
