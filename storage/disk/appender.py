@@ -54,6 +54,11 @@ def sync_file(fd: int, path: object) -> None:
 
 def write_again(fd: int, pieces: Mapping[int, bytes], path: object) -> None:
     """Repeat appends at their offsets, because a local disk drops them if their fsync fails."""
+    # ext4 leaves their blocks marked as unwritten if a write finds them in the cache. Only clean
+    # pages can be dropped, and another process may have appended since.
+    sync_file(fd, path)
+    with durable.error_context("drop from the cache", path):
+        portable.drop_from_cache(fd, 0, 0)
     flags = fcntl.fcntl(fd, fcntl.F_GETFL)
     fcntl.fcntl(fd, fcntl.F_SETFL, flags & ~os.O_APPEND)
     try:
