@@ -123,7 +123,8 @@ async def handoff(task, http):
         [ToolCall("ask_a", input="egg"), ToolCall("ask_b", input="tea")],
         *[ToolCall("buy", item=item, count=1) for item in ("egg", "tea")],
         *["an egg", "tea", "all"],
-    ]
+    ],
+    depends_on_time=True,  # One helper's tool call races with the other's model call.
 )
 async def agents_as_tools(task, http):
     helpers = [shopper(name).as_tool(f"ask_{name}", "Buys something.") for name in "ab"]
