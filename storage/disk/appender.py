@@ -58,7 +58,7 @@ def write_again(fd: int, pieces: Mapping[int, bytes], path: object) -> None:
     # pages can be dropped, and another process may have appended since.
     sync_file(fd, path)
     with durable.error_context("drop from the cache", path):
-        portable.drop_from_cache(fd, 0, 0)
+        portable.drop_from_cache(fd, 0, 0)  # A size of 0 means the whole file.
     flags = fcntl.fcntl(fd, fcntl.F_GETFL)
     fcntl.fcntl(fd, fcntl.F_SETFL, flags & ~os.O_APPEND)
     try:

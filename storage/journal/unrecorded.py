@@ -47,6 +47,7 @@ DIVERGED = Unrecorded(EVENT, "did not repeat its saved calls")
 
 
 def step_change(step: str, what: str) -> Unrecorded:
+    """Return the note that a step may have changed its inputs. `what` follows "whose"."""
     return Unrecorded(STEP_CHANGE, f"has the step {step}, whose {what}")
 
 

@@ -522,7 +522,10 @@ def _needs_checks(run: LoopRun) -> bool:
 
 
 def _has_timed_out_before_calls(run: LoopRun, error: RunError | None) -> bool:
-    """Return whether no sample can have caused a timeout. A step may only take a permit."""
+    """Return whether a run has timed out before it called a model or a tool.
+
+    Its steps do not count as calls, because they may be where it waits for a paused rollout.
+    """
     if error is None or error.kind != TIMEOUT:
         return False
     return all(entry.server == STEP for entry in run.journal.record().entries)
