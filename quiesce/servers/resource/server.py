@@ -334,6 +334,8 @@ class ResourceServerCore(Part[ResourceSession]):
             await self._serve_other_call(scope, receive, send)
         else:
             response = await handle_errors(self._serve_rollout_call(request, headers))
+            if self._settings.attaches and self._log is not None:
+                await self._log.write_after_call(headers[wire.ROLLOUT])
             await response(scope, receive, send)
 
     async def _serve_other_call(self, scope: Any, receive: Any, send: Any) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import json
 
 import httpx
+import pytest
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
@@ -18,7 +19,7 @@ from quiesce.servers.resource.server import ResourceServerCore, ResourceSettings
 class Draws:
     """A logged tool whose responses do not show what it has drawn."""
 
-    def __init__(self, root, next_draw=0):
+    def __init__(self, root, next_draw=0, **options):
         self.drawn = {}
         self.next_draw = next_draw
         self.lines = []
@@ -26,10 +27,10 @@ class Draws:
         settings = ResourceSettings(
             name="tool",
             app=Starlette(routes=routes),
-            codec=self,
             root=root,
             token=None,
             log=LogSink(self._write),
+            **(options or {"codec": self}),
         )
         self.server = ResourceServerCore(settings)
         transport = httpx.ASGITransport(self.server.app)
@@ -59,7 +60,7 @@ class Draws:
     def drop_session(self, rollout_id):
         self.drawn.pop(rollout_id, None)
 
-    async def call(self, run, revision):
+    async def call(self, run, revision, more_headers=()):
         headers = {
             wire.ROLLOUT: "r",
             wire.RUN: f"1.{run}",
@@ -67,6 +68,7 @@ class Draws:
             wire.REQUEST: f"call-{revision}",
             wire.EXPECT_REVISION: str(revision),
             **({recovery.RECOVERING: "yes"} if run else {}),
+            **dict(more_headers),
         }
         return await self.http.post("/draw", headers=headers)
 
@@ -120,3 +122,12 @@ async def test_such_a_call_does_not_wait_for_a_codec_that_hangs(tmp_path, monkey
     assert (await tool.http.post("/draw")).is_success
     assert tool.lines[-1] is None
     assert wire.ROLLOUT in caplog.text
+
+
+@pytest.mark.parametrize(
+    "headers", [{}, {recovery.OPEN_CALLS: "call-0"}], ids=["serial", "parallel"]
+)
+async def test_an_attached_tool_responds_once_its_session_is_logged(tmp_path, headers):
+    tool = Draws(tmp_path, attaches=True, agents_rerun=True)
+    assert (await tool.call(0, 0, headers)).is_success
+    assert [line["revision"] for line in tool.lines] == [1]
