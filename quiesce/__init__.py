@@ -113,6 +113,7 @@ __all__ = [
     "VerifiersAgent",
     "call_id",
     "checkpointed",
+    "elapsed",
     "ray_drain",
     "step",
 ]
@@ -157,6 +158,7 @@ _LAZY_NAMES = {
     "Tool": "quiesce.jobs.tools",
     "VerifiersAgent": "quiesce.integrations.verifiers",
     "call_id": "quiesce.replay.steps",
+    "elapsed": "quiesce.replay.steps",
     "step": "quiesce.replay.steps",
 }
 
@@ -192,7 +194,7 @@ if TYPE_CHECKING:
     from quiesce.models.sampling import Sampling
     from quiesce.participants.data_plane.barrier import AsyncBarrier
     from quiesce.participants.local.sessions import checkpointed
-    from quiesce.replay.steps import call_id, step
+    from quiesce.replay.steps import call_id, elapsed, step
     from quiesce.sandboxes.terminal.client import CommandResult, Terminal
     from quiesce.storage.folder.store import FolderStore
     from quiesce.storage.memory.store import MemoryStore

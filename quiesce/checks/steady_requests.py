@@ -32,7 +32,7 @@ class DeterministicRequest:
         clock = ThreadClock(beginning, lambda: 0, Reads(), ReadingCount())
         self._clock_and_random = ClockAndRandom(beginning, "check", clock)
 
-    def current_clock_and_random(self) -> ClockAndRandom:
+    def current_sources(self) -> ClockAndRandom:
         """Return the clock and randomness that the patched `time` and `random` should use."""
         return self._clock_and_random
 

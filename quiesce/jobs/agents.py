@@ -22,7 +22,7 @@ from attrs import field, frozen
 from quiesce.participants.gym.protocol.ends import MAX_TURNS, TIMEOUT, RunFailed, describe_timeout
 from quiesce.replay import executing
 from quiesce.replay.context import current_run
-from quiesce.replay.thread_clock import count_as_users
+from quiesce.replay.user_code import count_as_users
 from quiesce.sandboxes.program.command_line import Command, arguments_of
 from quiesce.sandboxes.terminal.options import SandboxKind
 from quiesce.servers.runs.options import Loop

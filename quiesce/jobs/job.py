@@ -148,8 +148,8 @@ class Job:
         max_turns: The most turns of each rollout. A function that calls the model again gets status
             403, and fails like one that runs out of time. A program, or an agent whose task has a
             verifier, is ended and checked.
-        clock: With "active", the clocks that the agent reads leave out pauses and downtime. With
-            "real", they show the true time, as signatures, leases and shared rate limiters need.
+        clock: With "active", the clock of a tool with `mode="replay"` leaves out downtime. With
+            "real", it shows the true time, as an agent's clocks always do.
         on_error: With "return", a rollout that fails is returned with its tokens, and with
             `failed_reward`. With "retry", a step starts it over, which biases training, and
             `evaluate` and `fork` raise.

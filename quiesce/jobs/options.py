@@ -70,6 +70,7 @@ class AgentOptions(TypedDict, total=False):
     record_requests: bool
     keep_replies: bool
     replay_effects: bool
+    fast_restore: bool
     allow_uncaptured: bool
 
     env: Mapping[str, Any] | None
@@ -99,6 +100,7 @@ _SERVERS: Mapping[str, tuple[str, Collection[str]]] = {
             "record_requests",
             "keep_replies",
             "replay_effects",
+            "fast_restore",
             "allow_uncaptured",
         },
     ),

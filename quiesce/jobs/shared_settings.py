@@ -112,10 +112,17 @@ SHARED = {
         "replay.md#processes-and-files",
         example='{"replay_effects": True}',
     ),
+    "--fast-restore": Setting(
+        "agent_options",
+        "",
+        "after a crash, give rollouts their saved replies at once; for rewards that ignore time",
+        "replay.md#after-a-crash",
+        example='{"fast_restore": True}',
+    ),
     "--clock": Setting(
         "clock",
         "{active,real}",
-        "'real' shows the agent the true time, and 'active' leaves out pauses and downtime",
+        "whether the clock of a replayed tool leaves out downtime, or is the 'real' one",
         "replay.md#clocks",
         job_default="active",
         run_default="active",

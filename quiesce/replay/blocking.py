@@ -15,7 +15,7 @@ from contextvars import Context
 from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 
-from quiesce.replay import executing, thread_time
+from quiesce.replay import executing
 from quiesce.replay.context import (
     BLOCKED,
     CURRENT,
@@ -45,8 +45,6 @@ def call_blocking[T](call: Coroutine[Any, Any, T], run: Any) -> T:
                 if not run.loop.is_closed():
                     future.cancel()  # An alarm may have ended the wait.
                 raise
-            finally:
-                thread_time.end_call()
     if run.over:
         call.close()
         raise asyncio.CancelledError

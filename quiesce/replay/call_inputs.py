@@ -8,20 +8,15 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import inspect
-import math
 from collections.abc import Iterable, Iterator
-from datetime import date
 from functools import partial
 from itertools import islice
 from pathlib import PurePath
-from time import monotonic  # the real one: patches leave this package alone
-from types import FunctionType, MethodType, ModuleType
+from types import ModuleType
 from typing import Any
 from uuid import UUID
 
 MAX_VALUES = 256  # of one input, which may be a whole data set, or contain itself
-ITEMS_AT_EACH_END = 8  # that are searched in a long list, such as a chunk of a pool's `map`
-MAX_DEADLINE_S = 86_400  # A number further from a reading is no deadline for a process.
 # The beginnings of headers that name no session, and may change with every restart.
 _NEUTRAL_HEADERS = (
     b"accept",
@@ -79,48 +74,6 @@ def fields_of(value: object) -> object:
         return object.__getattribute__(value, "__dict__")  # This bypasses a proxy's `__getattr__`.
     except AttributeError:
         return None
-
-
-def note_times(run: Any, values: Iterable[object], within_s: float = math.inf) -> None:
-    """Note a date, or a number like a reading, that passes to or from code with the true time."""
-    clock = run.clock.main
-    times_s = clock.last_ns / 1e9, monotonic(), (clock.last_ns + clock.epoch_ns) / 1e9
-    ranges_s = [
-        (max(at_s / 2, at_s - within_s), min(at_s * 2, at_s + within_s)) for at_s in times_s
-    ]
-    ranges = [(low * per_s, high * per_s) for low, high in ranges_s for per_s in (1, 1e3, 1e9)]
-    run.readings.has_true_time |= any(
-        isinstance(item, date)
-        or (isinstance(item, int | float) and any(low < item < high for low, high in ranges))
-        for value in values
-        for item in leaves([value, fields_of(value)])
-    )
-
-
-def note_times_for_process(run: Any, value: object) -> None:
-    """Note a time anywhere in a value that goes to another process, which has the true time."""
-    if run is None or not run.readings.by_user or run.readings.has_true_time:
-        return
-    found: list[Any] = [value]
-    for item in islice(found, MAX_VALUES):
-        kind = type(item)  # `isinstance` would run a proxy's code, which may raise.
-        if issubclass(kind, partial | MethodType | FunctionType):
-            found += given_to(partial(item))
-        elif issubclass(kind, list | tuple):
-            base: Any = list if issubclass(kind, list) else tuple
-            items = base.__getitem__(item, slice(None))
-            found += (*items[:ITEMS_AT_EACH_END], *items[ITEMS_AT_EACH_END:][-ITEMS_AT_EACH_END:])
-        elif issubclass(kind, dict):
-            found += islice(dict.values(item), MAX_VALUES)
-        elif (fields := fields_of(item)) and not _is_of_multiprocessing(kind):
-            found.append(fields)
-    times = (it for it in found if issubclass(type(it), date | int | float))
-    note_times(run, times, MAX_DEADLINE_S)
-
-
-def _is_of_multiprocessing(kind: type) -> bool:
-    """Return whether it may hold a process id, as a queue does. That may look like a reading."""
-    return any("multiprocessing" in str(base.__module__) for base in kind.__mro__)
 
 
 def leaves(value: object) -> Iterator[object]:

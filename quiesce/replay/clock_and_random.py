@@ -1,7 +1,4 @@
-"""The clock and randomness that a run's code sees, which a replay reproduces.
-
-The clock records its readings. All randomness derives from one recorded seed.
-"""
+"""The randomness of a run or a tool's session, which derives from one recorded seed."""
 
 from __future__ import annotations
 
@@ -22,8 +19,8 @@ def wall_us() -> int:
     return time_ns() // 1000
 
 
-class ClockAndRandom:
-    """The replayable clock and randomness of a run's event loop or one of its worker threads.
+class Randomness:
+    """The replayable randomness of a run's event loop or one of its worker threads.
 
     Args:
         name: The name of that thread, which is mixed into the seed.
@@ -40,14 +37,9 @@ class ClockAndRandom:
     ids: DrawnIds | None = None
 
     def __init__(
-        self,
-        beginning: Beginning,
-        name: str,
-        clock: ThreadClock,
-        seeded: SeededGenerators | None = None,
+        self, beginning: Beginning, name: str, seeded: SeededGenerators | None = None
     ) -> None:
         self.seeded = seeded or SeededGenerators(Journal(Record(beginning)))
-        self.clock = clock
         self.name = name
         self._seed = ""
         self.seed(beginning.seed)
@@ -59,11 +51,6 @@ class ClockAndRandom:
             self._numpy: Any = None
             self._random: Random | None = None
             self._shared: dict[Library, SharedGenerator] = {}
-
-    def copy(self) -> ClockAndRandom:
-        """Return an independent copy, which gives the same times and numbers from here on."""
-        # In the run's context, creating a generator would draw from this one.
-        return Context().run(deepcopy, self)
 
     def unseeded(self, library: Library) -> Any:
         """Count a draw and return this thread's own generator, or None if the run has a seed."""
@@ -99,3 +86,16 @@ class ClockAndRandom:
             seed = Random(f"{self._seed}:numpy").getrandbits(32)
             self._numpy = RandomState(seed)
         return self._numpy
+
+
+class ClockAndRandom(Randomness):
+    """The randomness of a tool's session, with the clock that records its readings."""
+
+    def __init__(self, beginning: Beginning, name: str, clock: ThreadClock) -> None:
+        super().__init__(beginning, name)
+        self.clock = clock
+
+    def copy(self) -> ClockAndRandom:
+        """Return an independent copy, which gives the same times and numbers from here on."""
+        # In the session's context, creating a generator would draw from this one.
+        return Context().run(deepcopy, self)

@@ -30,8 +30,6 @@ STEP_OF: ContextVar[Any] = ContextVar("quiesce_step_of", default=None)
 STEP_NUMBER: ContextVar[int] = ContextVar("quiesce_step_number", default=0)
 # In the function of a recorded step, the object for that call.
 STEP_CALL: ContextVar[Any] = ContextVar("quiesce_step_call", default=None)
-# In the process of a step, that process's copy of the Scheduler. Only the clocks use it.
-FORKED_STEP_OF: ContextVar[Any] = ContextVar("quiesce_forked_step_of", default=None)
 # Whether this is a step that is not recorded, such as one in a plain thread.
 IN_UNRECORDED_STEP = ContextVar("quiesce_in_unrecorded_step", default=False)
 # In a recorded step, a counter of its sleeps.
@@ -84,7 +82,6 @@ class _ThreadState(threading.local):
     """Holds the job that the current thread is running."""
 
     job: Any = None
-    last_work: Any = None  # the `WorkEnd` of its last job
 
 
 THIS_THREAD = _ThreadState()

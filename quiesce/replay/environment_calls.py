@@ -14,7 +14,7 @@ import inspect
 import os
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context
-from time import monotonic, monotonic_ns  # the real ones: patches leave this package alone
+from time import monotonic  # the real ones: patches leave this package alone
 from typing import Any
 
 from quiesce.participants.local import sharing
@@ -166,26 +166,6 @@ def _call_for(method: Method, function: Function, args: Any, kwargs: Any) -> Env
 # -- one call ------------------------------------------------------------------------------------
 
 
-class _CallClock:
-    """Continues from the caller's time, so that a state's times leave out pauses and downtime."""
-
-    def __init__(self, caller: Any) -> None:
-        self._began_ns: int = caller.peek_ns()
-        self._epoch_ns: int = caller.epoch_ns
-        self._offset_ns = 0
-        self.was_read = False
-
-    def start(self) -> None:
-        self._offset_ns = self._began_ns - monotonic_ns()
-
-    def read_ns(self, _reader: object) -> int:
-        self.was_read = True
-        return monotonic_ns() + self._offset_ns
-
-    def read_wall_ns(self, reader: object) -> int:
-        return self.read_ns(reader) + self._epoch_ns
-
-
 class EnvironmentCall(StepCall):
     """One call of a checkpointed method. No time limit counts `prepare` and `finish`.
 
@@ -193,10 +173,13 @@ class EnvironmentCall(StepCall):
         overlaps_own: Whether another call of its object was open at some time during it.
         overlaps_any: The same for any checkpointed object of its run.
         has_drawn_ids: Whether it has drawn a value that would be another if it ran again.
+        has_read_clock: Whether the user's code has read a clock while the method was executing.
     """
 
     is_environment = True
     has_drawn_ids = False
+    has_read_clock = False
+    is_executing = False
 
     def __init__(
         self, environment: Environment, method: Method, bound: Any, arguments: Arguments
@@ -214,8 +197,6 @@ class EnvironmentCall(StepCall):
         self._digest = digest(compared, "call")
         self._inputs = call_inputs.of_step(functools.partial(print, *arguments.values.values()))
         self.identity = self._digest + self._inputs
-        has_own_clock = run.seeded is not None and not run.has_real_clock
-        self._clock = _CallClock(run.jobs.current_clock()) if has_own_clock else None
         self._in_thread: InThread = _here
         self._files_before: Listing = {}
         self._has_session = True
@@ -234,10 +215,6 @@ class EnvironmentCall(StepCall):
     def close(self) -> None:
         self.run.environments.open_calls.discard(self)
         self.own = self._bound = None  # They may refer to parts of the state.
-
-    @property
-    def has_read_clock(self) -> bool:
-        return self._clock is not None and self._clock.was_read
 
     # -- the three kinds of caller ---------------------------------------------------------------
 
@@ -299,7 +276,7 @@ class EnvironmentCall(StepCall):
             environment.run_again(doubt)
         if not environment.origin.shares_arguments:  # Otherwise that waits for the end.
             await environment.close_predecessor(self._in_thread)
-        is_rerun = self.run.transport.calls.fast_forward is not None
+        is_rerun = self.run.transport.calls.is_rerun
         if environment.attaches and is_rerun and not environment.replayed_calls:
             # Its new session may have the old one's name, as after its task or a random number.
             self.run.has_unchecked_session |= not environment.has_ended_predecessor
@@ -321,7 +298,7 @@ class EnvironmentCall(StepCall):
         run, environment = self.run, self.environment
         if self._is_unsafe:
             return "a crash may have interrupted a call that has no key"
-        if environment.phase == "ready" or run.transport.calls.fast_forward is None:
+        if environment.phase == "ready" or not run.transport.calls.is_rerun:
             return ""
         finished = sum(not e.unused and e.outcome is not None for e in environment.saved_calls)
         return "its session has had later calls" if finished > environment.replayed_calls else ""
@@ -359,9 +336,7 @@ class EnvironmentCall(StepCall):
     def _executing(self) -> Iterator[None]:
         if (work := TOOL_WORK.get()) is not None:
             work.users = None  # Its calls to the job's model are its run's, and are held as those.
-        if self._clock is not None:
-            self._clock.start()
-        self.clock = self._clock
+        self.is_executing = True
         self.was_closed, self.environment.is_closed = self.environment.is_closed, self.closes
         try:
             with self.environment.executing():
@@ -372,7 +347,8 @@ class EnvironmentCall(StepCall):
             elif not (self._is_cancelled and isinstance(error, asyncio.CancelledError)):
                 raise
         finally:
-            self._task = self.clock = None
+            self._task = None
+            self.is_executing = False
             release_generators()
 
     async def finish(self) -> Reply | Failure:
@@ -462,6 +438,8 @@ class EnvironmentCall(StepCall):
         saved = SavedState.of(outcome)
         if saved is None or isinstance(outcome, Failure) or run.has_noted(STEP_FILES):
             environment.run_again("its state was not saved")
+        if saved.has_read_clock and not (environment.attaches or run.catch_up.keeps_date):
+            environment.run_again("a time in its state would count the downtime")
         try:
             with environment.executing():
                 ending = environment.restore(saved) or step_values.ending_of(outcome)
@@ -471,9 +449,6 @@ class EnvironmentCall(StepCall):
             environment.run_again(_described(error))
         if ending is None:
             environment.run_again("a saved result no longer loads")
-        # A rerun's clock begins at another time, which the state may be compared with.
-        is_rerun = run.transport.calls.fast_forward is not None
-        run.clock.is_uncertain |= is_rerun and saved.has_read_clock and not environment.attaches
         return ending
 
 

@@ -24,13 +24,21 @@ from typing import TYPE_CHECKING, Any, cast
 from quiesce.replay import callers, meetings, subtasks
 from quiesce.replay.alarms import in_callers_scope
 from quiesce.replay.clock_and_random import wall_us
-from quiesce.replay.context import CURRENT, FOR_BLOCKING_CODE, SCOPE, STEP_OF, SUBTASK, TOOL_WORK
+from quiesce.replay.context import (
+    CURRENT,
+    FOR_BLOCKING_CODE,
+    SCOPE,
+    STEP_OF,
+    SUBTASK,
+    THIS_THREAD,
+    TOOL_WORK,
+)
 from quiesce.replay.run_clock import END_OF_SLEEP, RunClock, Timer
 from quiesce.replay.scheduler import PendingEvent, Scheduler
 from quiesce.replay.subtasks import Subtask
 from quiesce.replay.thread_clock import Source
 from quiesce.replay.work_time import HoldTimes
-from quiesce.storage.journal.journal import WAKE_UP, Beginning
+from quiesce.storage.journal.journal import Beginning
 from quiesce.storage.journal.unrecorded import CONNECTION, PROCESS, UnrecordedKind
 
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
@@ -141,34 +149,11 @@ def _unreplayable_io(name: str, what: str, kind: UnrecordedKind = CONNECTION) ->
             advice = "Have each rollout set up the state that it uses there, or use a `Tool`."
             scheduler.mark_unreplayable(what.format(args[1:3]), advice, kind)
         result = await getattr(super(RunAwareMixin, self), name)(*args, **kwargs)
-        if scheduler is not None and kind == PROCESS:
-            _count_as_work(result[0], scheduler)
-        elif scheduler is not None:
-            scheduler.clock.has_own_connection = True
-            scheduler.clock.watch(scheduler)
+        if scheduler is not None and kind == CONNECTION:
+            scheduler.has_own_connection = True
         return result
 
     return method
-
-
-def _count_as_work(process: Any, run: Scheduler) -> None:
-    """Deliver the exit of a process as an event, after the time that it has really taken."""
-    starter = run.subtasks.executing()
-    run.clock.note_new_work()
-    offset_ns = run.clock.main.peek_ns() - run.clock.source()
-    lead_ns = run.clock.main.peek_ns() - round(run.clock.peek_s() * 1e9)
-
-    def may_wait(task: Subtask) -> bool:
-        return task in starter.lineage() or task.parent is starter
-
-    def on_exit(code: int) -> None:
-        del process._process_exited
-        ended_ns = run.clock.counted_ns(run.clock.source() + offset_ns)
-        run.clock.expire_limits(may_wait, ended_ns, lead_ns)
-        run.enqueue(WAKE_UP, 0, lambda: process._process_exited(code), lambda: False, ended_ns)
-
-    if process.get_returncode() is None:
-        process._process_exited = on_exit
 
 
 class RunAwareMixin(asyncio.BaseEventLoop):
@@ -195,13 +180,14 @@ class RunAwareMixin(asyncio.BaseEventLoop):
 
     def real_time(self) -> float:
         """Return the real monotonic time, even when called from a run with its own clock."""
-        return Context().run(super().time)
+        return float(self.real_source()() / 1e9) if THIS_THREAD.job else Context().run(super().time)
 
     def real_source(self) -> Source:
         """Return a function for `real_time` in nanoseconds, which a test's loop may simulate."""
         if super().time.__func__ is asyncio.BaseEventLoop.time:  # type: ignore[attr-defined]
             return monotonic_ns
-        return lambda: round(self.real_time() * 1e6) * 1000
+        simulated = super().time
+        return lambda: round(simulated() * 1e6) * 1000
 
     def real_call_soon(self, callback: Any, *args: Any) -> asyncio.Handle:
         """Schedule a callback that belongs to no run, and so is not recorded or held back."""
@@ -241,9 +227,12 @@ class RunAwareMixin(asyncio.BaseEventLoop):
             scope.fail("The agent stopped the event loop.")
 
     def time(self) -> float:
-        """Return the calling run's own time, or the real time outside a run."""
+        """Return the true time, less the lag of a run that catches up."""
         scheduler = CURRENT.get()
-        return super().time() if scheduler is None else scheduler.read_loop_time(sys._getframe(1))
+        if scheduler is None or not scheduler.catch_up.is_active:
+            return super().time()
+        scheduler.catch_up.note_reading(sys._getframe(1))
+        return self.real_time() - float(scheduler.catch_up.lag_ns / 1e9)
 
     def create_future(self) -> asyncio.Future[Any]:
         """Create a future, numbered within a run so that it hashes the same in a replay."""
@@ -302,7 +291,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         if scheduler is None:
             return super().call_at(when, callback, *args, context=context)
         scheduler.keep_time_of_timer()
-        return Timer(scheduler, scheduler.delay_until(when), callback, args, context=context)
+        return Timer(scheduler, when - self.time(), callback, args, context=context)
 
     def call_later(  # type: ignore[override]
         self, delay: float, callback: Any, *args: Any, context: Context | None = None
@@ -344,8 +333,6 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         if scheduler is not None or SUBTASK.get() is not None:
             subtasks.note_waking()
         if scheduler is None:
-            if (run := callers.run_of_thread()) is not None and (thread := SUBTASK.get()):
-                super().call_soon_threadsafe(run.clock.note_waker, thread, context=Context())
             return super().call_soon_threadsafe(callback, *args, context=context)
         if self.is_this_thread():
             if context is None:

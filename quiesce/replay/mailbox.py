@@ -15,7 +15,7 @@ from concurrent.futures import Future, InvalidStateError
 from contextvars import Context, copy_context
 from typing import Any
 
-from quiesce.replay import executing, thread_time
+from quiesce.replay import executing
 from quiesce.replay.context import THIS_THREAD, submit_to_loop
 
 
@@ -47,11 +47,11 @@ class Mailbox:
             raise
 
     def _serve_until(self, recording: Future[Any]) -> None:
-        """Do the submitted work. To the thread's own clock, all of this is one wait for a call."""
+        """Do the submitted work. To the thread's run, all of this is one wait for a call."""
         recording.add_done_callback(lambda _: self._has_news.set())
         job, THIS_THREAD.job = THIS_THREAD.job, None
         if job is not None:
-            job.time.begin_wait()
+            job.wait = "untimed"
         try:
             while not recording.done():
                 with executing.code_of(None):
@@ -64,7 +64,7 @@ class Mailbox:
                 Context().run(done.cancel)
             THIS_THREAD.job = job
             if job is not None:
-                job.time.end_wait(thread_time.ON_EVENT_LOOP)
+                job.wait = None
 
     def _serve(self) -> None:
         while self._requests:

@@ -12,10 +12,11 @@ import contextlib
 import itertools
 import os
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import Context
 from random import Random
 from threading import get_ident
+from time import sleep  # the real one: patches leave this package alone
 from types import FrameType
 from typing import Any, NoReturn, Protocol
 
@@ -34,22 +35,18 @@ from quiesce.fsm.tables.run import (
     STIR,
 )
 from quiesce.replay import meetings
-from quiesce.replay.clock_and_random import ClockAndRandom
+from quiesce.replay.catch_up import CatchUp
+from quiesce.replay.clock_and_random import Randomness
 from quiesce.replay.collector import GC_SCHEDULER
 from quiesce.replay.context import CURRENT, JOB, LIFETIMES
 from quiesce.replay.drawn_ids import looks_generated
+from quiesce.replay.own_work import Processes
 from quiesce.replay.run_clock import RunClock
 from quiesce.replay.seeding import SeededGenerators
 from quiesce.replay.step_marks import StepMarks
 from quiesce.replay.subtasks import Subtasks
 from quiesce.replay.temporary_files import TemporaryFiles
-from quiesce.replay.thread_clock import (
-    MAX_READINGS,
-    ClockKind,
-    ReadingCount,
-    RealClock,
-    ThreadClock,
-)
+from quiesce.replay.thread_clock import ReadingCount, ThreadClock
 from quiesce.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.replay.unordered import LAST_CALL, UnorderedReplay, is_due
 from quiesce.replay.work_time import HoldTimes
@@ -88,6 +85,7 @@ REACTION_ROUNDS = 16  # A run that may never be idle gets this many to react to 
 STALL_S = 60.0  # for how long a replay keeps to the saved order for a thread that is busy
 WAKE_UP_S = 10.0  # the same for a wake-up from outside all runs
 STALL_CHECK_S = 0.25
+PACING_CHECK_S = 0.05  # The run may come to rest meanwhile.
 PEER = -1  # the number of a wake-up that another run has caused
 _UNFINISHED: weakref.WeakSet[Scheduler] = weakref.WeakSet()
 _WARNED: weakref.WeakKeyDictionary[Any, set[Unrecorded]] = weakref.WeakKeyDictionary()  # by loop
@@ -184,13 +182,11 @@ class PendingEvent:
         key: The event's kind and number, as in `Event.key`.
         deliver: Delivers the event.
         is_obsolete: Returns True if nothing waits for the event any more.
-        sent_ns: For an event of a thread or process, the time on its clock.
     """
 
     key: tuple[str, int]
     deliver: Callable[[], None]
     is_obsolete: Callable[[], bool]
-    sent_ns: int = 0
 
 
 class RunGate(Protocol):
@@ -198,7 +194,11 @@ class RunGate(Protocol):
 
     @property
     def holds_replies(self) -> bool:
-        """Whether the run must not make any progress."""
+        """Whether the run must get no reply, and must not replay."""
+
+    @property
+    def holds_runs(self) -> bool:
+        """Whether it must not make any progress."""
 
     async def until(self, ready: Callable[[], bool]) -> None:
         """Wait until `ready()` is true. It is checked whenever the gate changes."""
@@ -211,8 +211,7 @@ class Scheduler(RunState):
         on_active: Called whenever the run becomes active.
         on_idle: Called whenever the run has become idle, after any pending event is delivered.
         on_mismatch: Called with a description when the replay diverges from the saved run.
-        sources: Give the run its own replayable clocks and randomness.
-        clock: With "real", the run's code reads the true time.
+        sources: Give the run its own replayable randomness.
         holds: The holds that the run's clock leaves out.
         salt: For a rerun, a new seed for the random values that must not recur.
     """
@@ -233,6 +232,8 @@ class Scheduler(RunState):
     leaves_sessions = False  # whether it was cancelled for a run that may continue in its sessions
     is_saved = True  # whether a restore can continue it
     has_loop_ended = False  # From then on, the calls that it has left open hold up no replay.
+    has_own_connection = False  # whether it has opened one on the event loop
+    is_pacing = False  # whether its next saved event waits for real time to pass
     _is_frozen = False
     calls_made = 0
     wake_ups = 0
@@ -247,7 +248,6 @@ class Scheduler(RunState):
         on_idle: Callable[[], None],
         on_mismatch: Callable[[str], object],
         sources: bool = True,
-        clock: ClockKind = "active",
         holds: HoldTimes | None = None,
         salt: str = "",
     ) -> None:
@@ -274,11 +274,16 @@ class Scheduler(RunState):
         self._step_calls: dict[str, int] = {}  # by name
         self.connected_steps: dict[str, None] = {}  # those that have used a connection and returned
         self.unconfirmed_sessions: set[str] = set()  # an earlier run's, until known to exist
-        self._clocks_and_random: dict[str, ClockAndRandom] = {}
-        self.has_real_clock = clock == "real"
-        self.readings = ReadingCount()
-        self._main = self.new_clock_and_random(MAIN)
-        self.clock.main = self._main.clock
+        self._random: dict[str, Randomness] = {}  # by thread
+        self._main = self.new_random(MAIN)
+        reads = journal.reads[MAIN]
+        self.clock.main = ThreadClock(journal.beginning, self.clock.source, reads, ReadingCount())
+        self.clock.run = self
+        self.catch_up: CatchUp = self.clock.catch_up
+        self.thread_timers: dict[Any, None] = {}  # those of the event loops of its threads
+        self.processes = Processes()
+        self.processes_of_steps = Processes()
+        self._unordered_event: Event | None = None  # It is chosen, but its time has not come.
         self.subtasks = Subtasks()
         self.meetings = meetings.Meetings()
         self.jobs = ThreadJobs(self)
@@ -292,7 +297,7 @@ class Scheduler(RunState):
 
     def adopt_this_task(self) -> None:
         """Make the current task, and everything that it starts, belong to this run."""
-        self.clock.main.resume_at(self.clock.shown_ns())
+        self.clock.begin()
         CURRENT.set(self)
         self._root = asyncio.current_task()
         if self._root is not None:
@@ -329,7 +334,7 @@ class Scheduler(RunState):
         if action.kind == CONNECTION and self.has_skipped_step:
             self.run_again(action, with_steps=True)
         if not self._id_salt:
-            if any(sources.ids for sources in list(self._clocks_and_random.values())):
+            if any(sources.ids for sources in list(self._random.values())):
                 self.run_again(action, with_steps=False)
             self.renew_ids(Context().run(new_seed))
 
@@ -345,7 +350,7 @@ class Scheduler(RunState):
 
     def may_have_named(self, text: str, *, is_new: bool) -> bool:
         """Return whether a name has one of the run's ids. A new path may have one in any form."""
-        drawn = [sources.ids for sources in list(self._clocks_and_random.values()) if sources.ids]
+        drawn = [sources.ids for sources in list(self._random.values()) if sources.ids]
         if any(ids.are_in(text) or (is_new and ids.has_unknown) for ids in drawn):
             return True
         return is_new and looks_generated(text, self.journal.task)
@@ -375,93 +380,106 @@ class Scheduler(RunState):
         self.keep_time(f"timer{self.clock.next_timer}")
 
     @property
-    def has_read_real_clock(self) -> bool:
-        """Whether the user's code has made a reading that no replay repeats."""
-        return self.has_real_clock and self.readings.by_user
+    def is_at_rest(self) -> bool:
+        """Whether nothing but calls and timers can make the run continue, as far as it is known."""
+        return not (self._has_outside_work or self.jobs.unrested())
 
-    def read_loop_time(self, reader: FrameType) -> float:
-        """Return `loop.time()` to the code in this frame."""
-        if self.over and not self.has_real_clock:
-            return self.clock.shown_ns() / 1e9
-        return self.jobs.current_clock().read_loop_ns(reader) / 1e9
+    def is_at_work(self, frames: Mapping[int, FrameType]) -> bool:
+        """Return whether a run that is not at rest does more than wait for its own threads."""
+        return self._has_outside_work or self.jobs.are_at_work(frames)
 
-    def delay_until(self, when_s: float) -> float:
-        """Return the time that is left until `loop.time()` has this value."""
-        if self.over and not self.has_real_clock:
-            return when_s - self.clock.shown_ns() / 1e9
-        return when_s - self.clock.main.known_ns() / 1e9
+    @property
+    def _has_outside_work(self) -> bool:
+        if (self.has_own_connection and not self.clock.calls) or self.processes.are_alive:
+            return True
+        # Until a step ends, its time is that of a call.
+        return self.processes_of_steps.are_alive and not self.transport.has_steps_in_flight
 
-    def current_clock_and_random(self) -> ClockAndRandom | None:
-        """Return the calling thread's clock and randomness, or None if it gets the real ones."""
+    def note_work(self) -> None:
+        """Record how much of the journal's time a restore cannot skip."""
+        self.clock.count_work()
+        # A run that has caught up has repeated the saved work, however long that took.
+        self.clock.worked_s = max(self.clock.worked_s, self.journal.worked_ms / 1e3)
+        self.journal.worked_ms = round(self.clock.worked_s * 1e3)
+
+    def pass_blocking_call(self, took_s: float) -> None:
+        """Let a saved step take its time, although the event loop's thread cannot wait for that."""
+        at_s = self.catch_up.now_s() + took_s
+        if self.catch_up.is_observed and (wait_s := self.catch_up.wait_s(at_s, is_at_rest=True)):
+            sleep(wait_s)
+        self.catch_up.skip_to(at_s)
+        if self.replayed.is_set():  # In a replay, `keep_time` does this.
+            self.clock.reset(self.clock.read_s() + took_s)
+
+    def wait_s(self, at_s: float) -> float:
+        """Return how much real time has to pass before the run's clocks can skip to this time."""
+        wait_s = self.catch_up.wait_s(at_s, is_at_rest=False)
+        if wait_s and self.is_at_rest:
+            return self.catch_up.wait_s(at_s, is_at_rest=True)
+        return wait_s
+
+    def current_sources(self) -> Randomness | None:
+        """Return the calling thread's randomness, or None if it gets the real one."""
         # Tight loops come here, and `is_this_thread` would cost them a system call.
         if self.seeded is None or self.over:
             return None
         if self.loop._thread_id == get_ident():
             return None if self.seeded.is_in_child_process else self._main
         job = self.jobs.current()
-        return None if job is None else job.clock_and_random
+        return None if job is None else job.random
 
     def renew_ids(self, salt: str) -> None:
         """Draw ids from `salt`, and not from the history's seed."""
         self._id_salt = salt
-        for sources in list(self._clocks_and_random.values()):
+        for sources in list(self._random.values()):
             self._renew_ids_of(sources)
 
-    def new_clock_and_random(self, name: str) -> ClockAndRandom:
-        """Create and register the clock and randomness of the main thread or of a named job."""
-        reads = NO_READS if self._unordered else self.journal.reads.get(name, NO_READS)
-        kind = RealClock if self.has_real_clock else ThreadClock
-        clock = kind(self.journal.beginning, self.clock.source, reads, self.readings)
-        sources = ClockAndRandom(self.journal.beginning, name, clock, self.seeded)
+    def new_random(self, name: str) -> Randomness:
+        """Create and register the randomness of the main thread or of a named job."""
+        self.journal.reads.setdefault(name, NO_READS)  # A replay has to know the saved run's jobs.
+        sources = Randomness(self.journal.beginning, name, self.seeded)
         sources.seed(self.journal.seed)
         if self._id_salt:
             self._renew_ids_of(sources)
-        self._clocks_and_random[name] = sources
+        self._random[name] = sources
         return sources
 
-    def _renew_ids_of(self, sources: ClockAndRandom) -> None:
+    def _renew_ids_of(self, sources: Randomness) -> None:
         sources.new_ids = Random(f"{self._id_salt}:{sources.name}")
         if self.has_noted(CONNECTION):  # A random text may have named something on a server.
             sources.new_names = sources.new_ids
 
-    def random_of_step(self, name: str) -> ClockAndRandom | None:
+    def random_of_step(self, name: str) -> Randomness | None:
         """Return the randomness for the next call of a step, which repeats if that runs again."""
         self._step_calls[name] = count = self._step_calls.get(name, 0) + 1
         if self.seeded is None:
             return None
         beginning = self.journal.beginning
-        sources = ClockAndRandom(beginning, f"{name} {count}", self.clock.main, self.seeded)
+        sources = Randomness(beginning, f"{name} {count}", self.seeded)
         sources.seed(self.journal.seed)
         return sources
 
     def save_reads(self) -> None:
         """Write the clock reads to the journal. Call this before the journal is copied."""
-        if self.readings.is_over_limit:
-            advice = "Move the code that reads it so often into a `quiesce.gym.step`."
-            self.note_unrecorded(EVENT, f"reads the clock over {MAX_READINGS:,} times", advice)
         if self.seeded is not None and self.journal.handovers:
             self.seeded.save_states(self._is_working)
-        if self._unordered is not None:
-            return  # Until that replay ends, the journal's events are on the saved run's clock.
-        for name, sources in list(self._clocks_and_random.items()):
-            self.journal.reads[name] = sources.clock.record()
+        # Until an unordered replay ends, the journal's events are on the saved run's clock.
+        if self._unordered is None:
+            self.journal.reads[MAIN] = self.clock.main.record()
 
     def _leave_saved_readings(self) -> None:
-        for sources in list(self._clocks_and_random.values()):
-            sources.clock.end_replay(self.clock.main.span_us)
+        self.clock.main.end_replay(self.clock.main.span_us)
 
     def _is_working(self, name: str) -> bool:
-        is_step = name not in self._clocks_and_random
+        is_step = name not in self._random
         return is_step or any(job.name == name for job in self.jobs.working_jobs())
 
     @property
     def is_idle(self) -> bool:
         """Whether the run is idle, has finished replaying, and has no thread job working."""
-        # Each job has its own clock, so one clock means no jobs. That is the usual case, and a
+        # Each job has its own randomness, so one entry means no jobs. That is the usual case, and a
         # pause checks thousands of runs.
-        return self.state in AT_REST and (
-            len(self._clocks_and_random) == 1 or not self.jobs.working_jobs()
-        )
+        return self.state in AT_REST and (len(self._random) == 1 or not self.jobs.working_jobs())
 
     @property
     def has_pending_events(self) -> bool:
@@ -493,11 +511,11 @@ class Scheduler(RunState):
         is_delivered = not any(
             event.key[0] in (TIMER, REPLY) and not event.is_obsolete() for event in self._pending
         )
-        self.clock.follow_main()
+        self.clock.note_idle()
         self._deliver_next()
         if is_delivered:
             self.clock.mark_delivered()
-        if self.clock.has_slept or len(self._clocks_and_random) > 1 or self.journal.unrecorded:
+        if self.clock.has_slept or len(self._random) > 1 or self.journal.unrecorded:
             self.clock.watch(self)
         self.on_idle()
         GC_SCHEDULER.tick()
@@ -508,9 +526,10 @@ class Scheduler(RunState):
         """Deliver the next saved event or, after the replay, record and deliver a new one."""
         if self._is_frozen:
             return
-        if self._gate.holds_replies:
+        if holds_replies := self._gate.holds_replies:
             self._wait_for_release()
-            return
+            if self._gate.holds_runs or self.state == AWAITING:
+                return
         if self.state == AWAITING:
             self._replay_next()
             if self.state not in AT_REST:
@@ -518,20 +537,23 @@ class Scheduler(RunState):
         self._pending = [
             pending_event for pending_event in self._pending if not pending_event.is_obsolete()
         ]
-        pending_event = self.loop.choose_event(self._pending, self) if self._pending else None
+        free = [it for it in self._pending if not (holds_replies and it.key[0] == REPLY)]
+        pending_event = self.loop.choose_event(free, self) if free else None
         if pending_event is not None:
             self._pending.remove(pending_event)
             kind, number = pending_event.key
             if (kind, number) == (WAKE_UP, PEER):
                 self.clock.skip_delays_of_peers()
             timer = self.clock.timers.get(number) if kind == TIMER else None
-            times = self.clock.stamp(timer, pending_event.sent_ns)
+            self.note_work()
+            times = self.clock.stamp(timer)
             event = Event(kind, number, self.journal.reached, *times)
             self.journal.record_event(event)
             self._deliver(pending_event, event)
 
     def _replay_next(self) -> None:
         """Deliver the replay's next event, wait for it, or end the replay."""
+        self.is_pacing = False
         if self._unordered is not None:
             self._replay_unordered(self._unordered)
         elif (event := self.journal.next_event()) is not None:
@@ -548,8 +570,10 @@ class Scheduler(RunState):
     def _deliver_saved(self, event: Event) -> None:
         """Deliver a saved event, wait if it may still arrive, or else leave the saved order."""
         at_same_call = event.issued == self.journal.issued
-        pending_event = self._take(event.key) if at_same_call and self._fits(event) else None
-        if pending_event is not None:
+        has_recurred = at_same_call and self._has_recurred(event)
+        if has_recurred and self._waits_for_time(event):
+            return
+        if has_recurred and (pending_event := self._take(event.key)) is not None:
             self.journal.replay_event()
             self.clock.set_to(event)
             self._deliver(pending_event, event)
@@ -569,10 +593,21 @@ class Scheduler(RunState):
                 f"{event.issued}"
             )
 
-    def _fits(self, event: Event) -> bool:
-        """Return False if the event's number now belongs to a timer that is not due yet."""
-        timer = self.clock.timers.get(event.number) if event.kind == TIMER else None
-        return timer is None or is_due(timer, event.at_us + event.ahead_us)
+    def _has_recurred(self, event: Event) -> bool:
+        """Return whether the event is pending. Its number may belong to a later timer by now."""
+        if event.kind != TIMER:
+            return any(pending.key == event.key for pending in self._pending)
+        timer = self.clock.timers.get(event.number)
+        return timer is not None and is_due(timer, event.at_us + event.ahead_us)
+
+    def _waits_for_time(self, event: Event) -> bool:
+        """Check again later, and return True, if the time before a saved event has to pass."""
+        if wait_s := self.wait_s((event.at_us + event.ahead_us) / 1e6):
+            self.is_pacing = True
+            self._check_again(min(wait_s, PACING_CHECK_S))
+            if not self.catch_up.left_s:  # The calls that are sent again have the true time.
+                self.may_send.set()
+        return bool(wait_s)
 
     def skip_missing_jobs(self) -> bool:
         """Skip the next saved events if they are from thread work that the replay did not start.
@@ -718,6 +753,9 @@ class Scheduler(RunState):
 
     def _replay_unordered(self, replay: UnorderedReplay) -> None:
         """Deliver any event that can come next, wait for one, or end the replay."""
+        if (chosen := self._unordered_event) is not None:
+            self._deliver_unordered(replay, chosen)
+            return
         now_s = self.loop.real_time()
         stalled_s = self._stalled_s()
         if self.time() > self.clock.read_s():
@@ -742,12 +780,21 @@ class Scheduler(RunState):
             if (sleep := replay.next_sleep(now_s)) is not None:
                 delay_s = min(delay_s, sleep[0] - now_s)
                 event = sleep[1] if delay_s <= 1e-6 else None
-        if event is not None and (pending_event := self._take(event.key)) is not None:
-            replay.record(event)
-            self.clock.set_to(event)
-            self._deliver(pending_event, event)
-        else:
+        if event is None:
             self._check_again(delay_s)
+        else:
+            self._deliver_unordered(replay, event)
+
+    def _deliver_unordered(self, replay: UnorderedReplay, event: Event) -> None:
+        self._unordered_event = event if self._waits_for_time(event) else None
+        if self._unordered_event is not None:
+            return
+        if (pending_event := self._take(event.key)) is None:
+            self._check_again(0.0)
+            return
+        replay.record(event)
+        self.clock.set_to(event)
+        self._deliver(pending_event, event)
 
     @property
     def awaits_abandoned_call(self) -> bool:
@@ -762,9 +809,8 @@ class Scheduler(RunState):
     def _deliver(self, pending_event: PendingEvent, event: Event | None) -> None:
         """Deliver a pending event to the run, setting its clock to the time in `event`."""
         if event is not None:
-            is_held = event.kind == REPLY or event.key == (WAKE_UP, PEER)
-            self.clock.show(event, ends_held_wait=is_held)
-        for sources in list(self._clocks_and_random.values()) if self.journal.forks else ():
+            self.clock.show(event)
+        for sources in list(self._random.values()) if self.journal.forks else ():
             sources.seed(self.journal.seed)
         self.fire(STIR)
         self._on_active()
@@ -786,10 +832,8 @@ class Scheduler(RunState):
                 return
         self.fire(CATCH_UP)
         self._leave_saved_readings()
-        self.clock.is_uncertain |= self.has_read_real_clock and bool(self.journal.delivered)
+        self.is_pacing = False
         self.clock.go_live(self.time())
-        if self.clock.has_replayed and self.jobs.are_unfinished:
-            self.clock.look_for_repeated_work(self.jobs.are_at_work_since)
         self.replay_tasks = ()
         self.replayed.set()
         self.may_send.set()
@@ -837,7 +881,7 @@ class Scheduler(RunState):
     @contextlib.contextmanager
     def submitting(self) -> Iterator[None]:
         """Note that another thread passes a call to the event loop, where a hold may delay it."""
-        with self.clock.submitting(), self.subtasks.submitting():
+        with self.subtasks.submitting():
             yield
 
     def enqueue(
@@ -846,13 +890,12 @@ class Scheduler(RunState):
         number: int,
         deliver: Callable[[], None],
         is_obsolete: Callable[[], bool],
-        sent_ns: int = 0,
     ) -> None:
         """Queue an event for `deliver` to deliver, or deliver it now if the run is over."""
         if self.over:
             deliver()
         else:
-            self._pending.append(PendingEvent((kind, number), deliver, is_obsolete, sent_ns))
+            self._pending.append(PendingEvent((kind, number), deliver, is_obsolete))
             self.mark_active()
 
     # -- replies -------------------------------------------------------------------------------
@@ -861,7 +904,6 @@ class Scheduler(RunState):
         """Return a future for the outcome of call `number`. A replay passes its saved outcome."""
         reply: asyncio.Future[Any] = self.loop.create_future()
         self._replies[number] = reply
-        self.readings.note_call()
         self.calls_made += 1
         self.subtasks.begin_call(number, is_for_model=self.journal.entry(number).call is not None)
         if self.meetings.woken:
@@ -892,8 +934,6 @@ class Scheduler(RunState):
                 return
             entry = self.journal.entry(number)
             self.subtasks.end_call(number, is_turn=entry.committed, is_untrained=entry.no_turn)
-            if entry.untimed_ms:
-                self.clock.leave_untimed(entry.untimed_ms / 1e3)
             if isinstance(outcome, BaseException):
                 reply.set_exception(outcome)
             else:
@@ -922,17 +962,13 @@ class Scheduler(RunState):
             self.mark_active()  # an outside task may do this in the run's context at any time
         return own
 
-    def wake_up(self, task: Any, handle: asyncio.Handle, *, is_timed: bool = True) -> None:
-        """Queue a callback from outside the run as a wake-up of `task`, if that is known.
-
-        With `is_timed`, the event has the time at which that task's last thread has ended.
-        """
+    def wake_up(self, task: Any, handle: asyncio.Handle) -> None:
+        """Queue a callback from outside the run as a wake-up of `task`, if that is known."""
         self.wake_ups += 1
         number = 0 if task is self._root else getattr(task, "number", None)
         if (peer := CURRENT.get()) is not None:
             number = PEER
             self.has_met_peers = peer.has_met_peers = True
-            self.clock.note_waker(peer.subtasks.executing())
             if _carries_value(handle):
                 peer.subtasks.note_value_for(self.subtasks)
         elif number is None:
@@ -947,9 +983,7 @@ class Scheduler(RunState):
             else:
                 run_now(handle)
 
-        subtask = getattr(task, "subtask", None)
-        sent_ns = subtask.ended_ns if subtask and is_timed and number != PEER else 0
-        self.enqueue(WAKE_UP, number, deliver, handle.cancelled, sent_ns)
+        self.enqueue(WAKE_UP, number, deliver, handle.cancelled)
 
 
 async def freeze_saved_runs() -> bool:

@@ -19,6 +19,7 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import Context, copy_context
+from time import monotonic  # the real one: patches leave this package alone
 from typing import Any, ClassVar, overload
 
 from attrs import define, field
@@ -28,11 +29,10 @@ from quiesce.participants.local.fingerprints import Given
 from quiesce.replay import call_inputs, step_values
 from quiesce.replay.alarms import ending_step_alarm
 from quiesce.replay.blocking import call_blocking
-from quiesce.replay.callers import unrecorded_step
-from quiesce.replay.clock_and_random import ClockAndRandom
+from quiesce.replay.callers import run_of_thread, unrecorded_step
+from quiesce.replay.clock_and_random import Randomness
 from quiesce.replay.context import (
     CURRENT,
-    FORKED_STEP_OF,
     STEP_CALL,
     STEP_GENERATORS,
     STEP_NUMBER,
@@ -199,14 +199,26 @@ def call_id() -> str:
     and a replay repeats it. Send that as `Idempotency-Key` to a tool with `mode="attach"`.
 
     Asking for the key declares that the call is safe to repeat with it. So have the service store
-    the call's result under the key, and return that result for a repeat. A rollout with such a
-    repeat is marked `uncertain_times`, because no time limit has counted the downtime.
+    the call's result under the key, and return that result for a repeat.
     """
     run = CURRENT.get()
     if run is None and (call := STEP_CALL.get()) is not None:
         return str(call.key())
-    sources = run and run.current_clock_and_random()
+    sources = run and run.current_sources()
     return str((sources or os).urandom(16).hex())
+
+
+def elapsed() -> float:
+    """Return the calling rollout's time so far, in seconds, as its `timeout_s` counts it.
+
+    That leaves out downtime and, while the rollout only waits, weight updates, saves, rate limits
+    and repeated calls. Use it for time budgets and penalties, because all other clocks are true.
+    Outside a rollout it is `time.monotonic()`, so use the difference of two readings.
+    """
+    run = CURRENT.get() or STEP_OF.get() or run_of_thread()
+    if run is None:
+        return monotonic()
+    return float(run.clock.elapsed_s() - run.journal.beginning.at_us / 1e6)
 
 
 @define(eq=False)
@@ -220,7 +232,6 @@ class StepCall:
         has_connected: Whether the function has used a connection.
         has_handle: Whether it is given a connection, a process or an open file.
         identity: A digest of all that the function is given, or "" if there is none.
-        clock: What the user's code in it reads, or None for the true time.
     """
 
     is_environment: ClassVar[bool] = False
@@ -231,13 +242,12 @@ class StepCall:
     has_connected: bool = False
     has_handle: bool = False
     identity: str = ""
-    clock: Any = None
     _number: int = 0
     _key: str = field(default="", repr=False)
     _is_unsafe: bool = False  # whether the lost run may have left a server in an unknown state
     _is_marked: bool = False
-    _shared_flags: mmap.mmap | None = None  # with its process: has it the true time, a connection?
-    random: ClockAndRandom | None = field(init=False)
+    _shared_flags: mmap.mmap | None = None  # with its process: has it used a connection?
+    random: Randomness | None = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self.random = self.run and self.run.random_of_step(self.name)
@@ -275,7 +285,6 @@ class StepCall:
         finally:
             release_generators()
         self._check_session(has_failed=ending.error is not None)
-        self._note_times(bound, ending.value)
         return self._keep(ending, self._encode_own(ending, bound))
 
     def call_here(self, bound: Callable[[], Any]) -> Reply | Failure:
@@ -285,7 +294,6 @@ class StepCall:
             ending = _call(bound)
             results.append(ending.value)
         self._check_session(has_failed=ending.error is not None)
-        self._note_times(bound, ending.value)
         return self._keep(ending, self._encode_own(ending, bound))
 
     async def await_process(
@@ -301,26 +309,21 @@ class StepCall:
         self, bound: Callable[[], Any], timeout_s: float | None, cancelled: threading.Event
     ) -> Reply | Failure:
         def in_child() -> Reply | Failure:
-            FORKED_STEP_OF.set(self.run)
             STEP_CALL.set(self.run and self)
             ending = _call(bound)
             if isinstance(ending.error, SystemExit | KeyboardInterrupt):
                 return step_values.failure_of(ending.error)  # It has ended only its own process.
-            self._note_times(bound, ending.value)
-            flags[0] = self.run is not None and self.run.readings.has_true_time
             return self._encode(ending)
 
         if self.run is not None and self._begin():
             self._mark()
         try:
-            with mmap.mmap(-1, 2) as flags:
+            with mmap.mmap(-1, 1) as flags:
                 self._shared_flags = flags
                 outcome = outcome_in_process(in_child, timeout_s, cancelled)
-                has_true_time, has_connected = flags[:]
+                has_connected = flags[0]
         except OSError as error:
             return step_values.failure_of(error)
-        if has_true_time:
-            self.run.readings.has_true_time = True
         if has_connected:
             self.note_connection("a server")
         if isinstance(outcome, Failure):
@@ -366,8 +369,6 @@ class StepCall:
         if (marks := self.run.step_marks) is not None:
             self._key = marks.take_key(self._number, self._name_and_inputs)
             self._is_unsafe = not self._key and marks.forbids_new_step
-            if self._key:  # Its server has had the downtime, which no limit in it counts.
-                self.run.clock.is_uncertain = True
         return not self.is_repeatable and bool(self.run.has_noted(STEP_CONNECTION))
 
     @property
@@ -396,7 +397,7 @@ class StepCall:
         marks = run.step_marks
         is_unsafe = self._is_unsafe and not self.is_repeatable
         if self._shared_flags is not None and os.getpid() != run.pid:
-            self._shared_flags[1] = self.has_connected = True
+            self._shared_flags[0] = self.has_connected = True
             if is_unsafe:
                 os._exit(1)
             if not self.is_repeatable and marks is not None and not self._is_marked:
@@ -423,11 +424,6 @@ class StepCall:
             run.has_unchecked_session |= run.has_noted(STEP_CONNECTION)
         if not has_failed:
             run.connected_steps[self.name] = None
-
-    def _note_times(self, bound: Any, result: object) -> None:
-        """Note if a time passes between the run's clock and the step's true one."""
-        if (run := self.run) is not None and run.readings.by_step:
-            call_inputs.note_times(run, [*call_inputs.given_to(bound), result])
 
     def _encode(self, ending: Ending) -> Reply | Failure:
         outcome = step_values.outcome_of(ending)

@@ -32,8 +32,7 @@ from quiesce.replay.context import (
     SUBTASK,
     THIS_THREAD,
 )
-from quiesce.replay.thread_clock import is_users
-from quiesce.replay.thread_time import WorkEnd
+from quiesce.replay.user_code import is_users
 
 now = itertools.count(1).__next__
 # `threading.Lock` is written in C, so a wait for it has no frame and shows no wake-up.
@@ -70,8 +69,6 @@ class Subtask:
         may_retry: Whether its next model call may repeat one that its run's end has cut off.
         inboxes: The users of the queues from which it has taken an item.
         unpassed: Those of a task's inboxes whose items it has not yet passed to its parent.
-        ended_ns: When its work in a thread, or its last child's, ended on that thread's clock.
-        last_work: How its own work in a thread ended.
     """
 
     kind: Literal["agent", "task", "job", "thread"]
@@ -101,8 +98,6 @@ class Subtask:
     may_retry: bool = False
     inboxes: tuple[Any, ...] = ()
     unpassed: tuple[Any, ...] = ()
-    ended_ns: int = 0
-    last_work: WorkEnd | None = None
 
     def lineage(self) -> Iterator[Subtask]:
         """Yield this subtask and its ancestors, ending with the agent's own task."""

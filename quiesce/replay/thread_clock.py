@@ -1,25 +1,23 @@
-"""The clock that one thread of a run reads.
+"""The recorded clock of a replayed tool's session. A run keeps the time of its timers on one too.
 
-It runs in real time, and is set only when the thread resumes from a wait that quiesce may have
-prolonged. A span is the time from one recorded event to the next. Each reading is recorded under
-its span and its place in the code. A replay that reads the clock elsewhere, as when it fills a
-cache, measures anew there, and so never takes the readings of one measurement for another's.
+It runs in real time, and is set when a request or an event begins. A span is the time from one of
+those to the next. Each reading is recorded under its span and its place in the code. A replay that
+reads the clock elsewhere, as when it fills a cache, measures anew there, and so never takes the
+readings of one measurement for another's.
 """
 
 from __future__ import annotations
 
-import sys
 import zlib
 from collections.abc import Callable
-from functools import partial
 from itertools import islice
-from time import time_ns  # the real one: patches leave this package alone
 from types import FrameType
 from typing import Literal
 
 from attrs import evolve
 from msgspec import Struct
 
+from quiesce.replay.user_code import OWN_PACKAGE, package_of
 from quiesce.storage.journal.journal import Beginning, Reads
 from quiesce.storage.journal.readings import (
     Reading,
@@ -31,29 +29,17 @@ from quiesce.storage.upgrade.replays import SteppedClock
 
 ClockKind = Literal["active", "real"]
 Source = Callable[[], int]  # returns a monotonic time, in nanoseconds
-# A run or a session may record this many readings at once, and gets some back with each call.
+# A session may record this many readings at once, and gets some back with each call.
 MAX_READINGS = 50_000
 READINGS_PER_CALL = 2_000
 MIN_WORK_NS = 10_000_000  # Shorter work is not worth a reading of its own.
-_OWN_PACKAGE = __name__.partition(".")[0]
 _PLACES: dict[object, str] = {}
-_AGENT_PACKAGES = set[str]()
 
 
 class ReadingCount(Struct, gc=False):
-    """What the threads of one run or session have read.
-
-    Attributes:
-        made: How many readings count against the limit.
-        by_user: Whether any came from the user's code.
-        by_step: Whether that code has read the true time in a step.
-        has_true_time: Whether it has done so in a plain thread, or passed a time to such code.
-    """
+    """How many of a session's readings count against its limit."""
 
     made: int = 0
-    by_user: bool = False
-    by_step: bool = False
-    has_true_time: bool = False
 
     @property
     def is_over_limit(self) -> bool:
@@ -117,8 +103,7 @@ class ThreadClock:
         if self._saved and max(self._saved) > span_us:
             reached = readings_before(self._writer.text, span_us + 1)
             self._writer = ReadingsWriter(readings_in(reached))
-        # A worker thread may have yet to enter its last span.
-        self._saved = {at: due for at, due in self._saved.items() if self.span_us < at <= span_us}
+        self._saved = {}
 
     # -- reading -------------------------------------------------------------------------------
 
@@ -126,8 +111,6 @@ class ThreadClock:
         """Return the monotonic time to the code in this frame."""
         if (old := self._old) is not None and old.reads < self._record.looks:
             return self._show(old.read())
-        if not self.count.by_user:
-            self.count.by_user = is_users(reader)
         place = "" if self.count.made > MAX_READINGS else _place_of(reader)
         if place and self._due and (saved_ns := self._take_saved(place)) is not None:
             return self._set(saved_ns)
@@ -143,12 +126,6 @@ class ThreadClock:
     def read_wall_ns(self, reader: FrameType) -> int:
         return self.read_ns(reader) + self.epoch_ns
 
-    def read_loop_ns(self, reader: FrameType) -> int:
-        """Read it for `loop.time()`, which releases with stepped clocks did not count."""
-        if (old := self._old) is not None and old.reads < self._record.looks:
-            return self._show(old)
-        return self.read_ns(reader)
-
     def keep_time(self, place: str, *, is_live: bool) -> None:
         """Record the time if the thread has worked since its last reading, or repeat that."""
         if place in self._due:
@@ -160,10 +137,6 @@ class ThreadClock:
     def peek_ns(self) -> int:
         """Return the monotonic time without recording it."""
         return max(self._source() + self._offset_ns, self.last_ns)
-
-    def known_ns(self) -> int:
-        """Return the time from which the thread's code computes its deadlines."""
-        return self.last_ns
 
     def _take_saved(self, place: str) -> int | None:
         due = self._due
@@ -190,13 +163,6 @@ class ThreadClock:
         """End a wait at this time, but never go back behind a reading."""
         self._offset_ns = max(at_ns, self.last_ns) - self._source()
 
-    def resume_in(self, span_us: int, epoch_ns: int) -> None:
-        """Let a worker thread continue in the span that has started it, or ended its call."""
-        self.epoch_ns = epoch_ns
-        if span_us > self.span_us:
-            self._enter_span(span_us)
-        self._set(max(span_us * 1000, self.last_ns))
-
     def _enter_span(self, span_us: int) -> None:
         self.span_us = span_us
         self._due = {place: iter(times) for place, times in self._saved.get(span_us, {}).items()}
@@ -209,23 +175,6 @@ class ThreadClock:
     def _show(self, old: SteppedClock) -> int:
         self.epoch_ns = (old.wall_us - old.at_us) * 1000
         return self._set(old.at_us * 1000)
-
-
-class RealClock(ThreadClock):
-    """Gives the true time, also to a replay, which may share a rate limiter with live runs."""
-
-    def read_ns(self, reader: FrameType) -> int:
-        self.count.by_user |= is_users(reader)
-        return self._source()
-
-    def read_wall_ns(self, reader: FrameType) -> int:
-        self.count.by_user |= is_users(reader)
-        return time_ns()
-
-    read_loop_ns = read_ns
-
-    def known_ns(self) -> int:
-        return self._source()
 
 
 def _place_of(reader: FrameType) -> str:
@@ -244,8 +193,8 @@ def _place_of(reader: FrameType) -> str:
     place = _PLACES.get(key)
     if place is None:
         # A replay reaches the agent through other frames of the event loop and of quiesce.
-        ours = (_OWN_PACKAGE, "asyncio")
-        frames = [each for each in (reader, caller, outer) if _package_of(each) not in ours]
+        ours = (OWN_PACKAGE, "asyncio")
+        frames = [each for each in (reader, caller, outer) if package_of(each) not in ours]
         facts = (
             [each.f_code.co_name for each in frames],
             [each.f_code.co_linetable for each in frames],
@@ -260,20 +209,3 @@ def _position_of(frame: FrameType) -> tuple[int | None, ...]:
     """Return a call's line within its function, and its columns. `f_lasti` changes in hot code."""
     line, _, *columns = next(islice(frame.f_code.co_positions(), frame.f_lasti // 2, None))
     return (line or 0) - frame.f_code.co_firstlineno, *columns
-
-
-def _package_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
-
-
-def count_as_users(agent: object) -> None:
-    """Take the package that defines an agent for the user's code, even if it is installed."""
-    function = agent.func if isinstance(agent, partial) else agent
-    _AGENT_PACKAGES.add(str(getattr(function, "__module__", "")).partition(".")[0])
-
-
-def is_users(frame: FrameType) -> bool:
-    package = _package_of(frame)
-    if package == _OWN_PACKAGE or (package in sys.stdlib_module_names and package != "__main__"):
-        return False
-    return package in _AGENT_PACKAGES or "-packages/" not in str(frame.f_globals.get("__file__"))

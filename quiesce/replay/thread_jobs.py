@@ -25,12 +25,12 @@ from attrs import define, field
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.local.sharing import thread_frames
 from quiesce.replay.blocking import hold_back
-from quiesce.replay.clock_and_random import ClockAndRandom
+from quiesce.replay.catch_up import CatchUp
+from quiesce.replay.clock_and_random import Randomness
 from quiesce.replay.context import BLOCKED, JOB, STARTING_JOB, SUBTASK, THIS_THREAD
+from quiesce.replay.own_work import Wait
 from quiesce.replay.subtasks import Subtask, Subtasks
-from quiesce.replay.thread_clock import ThreadClock
 from quiesce.replay.thread_probe import ThreadProbe
-from quiesce.replay.thread_time import ThreadTime, WorkEnd, as_waker
 from quiesce.storage.journal.journal import JOB_EVENT, Journal
 from quiesce.storage.journal.saved_calls import FUTURE
 from quiesce.storage.upgrade.moved import recorded_name
@@ -58,13 +58,14 @@ class ThreadJob:
         is_background: Whether it is a plain thread, which may never end. Only its calls count.
         is_executing: Whether a thread is in the function. `done` only says that nothing awaits it.
         is_withdrawn: Whether its run was cancelled while it waited for a thread.
+        wait: How its thread waits for another one, if it does.
     """
 
     name: str
     number: int
-    clock_and_random: ClockAndRandom
+    random: Randomness
     subtask: Subtask
-    time: ThreadTime
+    catch_up: CatchUp
     done: bool = False
     calls: int = 0
     children: list[ThreadJob] = field(factory=list)
@@ -74,11 +75,12 @@ class ThreadJob:
     is_executing: bool = False
     is_withdrawn: bool = False
     probe: ThreadProbe | None = None
+    wait: Wait | None = None
 
-    def note_end(self) -> WorkEnd:
-        work = self.subtask.last_work = self.time.progress()
-        self.subtask.ended_ns = work.at_ns
-        return work
+    def note_thread(self) -> None:
+        """Note that the current thread executes this job."""
+        self.probe = ThreadProbe()
+        self.thread = threading.get_ident()
 
     @property
     def working(self) -> bool:
@@ -86,14 +88,6 @@ class ThreadJob:
         if self.done or self.calls or self.is_background:
             return False
         return not any(job.calls if job.is_background else not job.done for job in self.children)
-
-    @property
-    def is_at_work(self) -> bool:
-        """Whether it is busy with work of its own. A pool's job that polls may be, too."""
-        if self.done or self.calls:
-            return False
-        may_poll = bool(self.subtask.timer_at) or not (self.children or self.subtask.has_called)
-        return not self.time.is_idle or (may_poll and self.is_executing and not self.is_background)
 
 
 class JobScheduler(Protocol):
@@ -103,6 +97,7 @@ class JobScheduler(Protocol):
     journal: Journal
     transport: Any
     clock: Any
+    catch_up: CatchUp
     subtasks: Subtasks
 
     @property
@@ -115,8 +110,8 @@ class JobScheduler(Protocol):
     def mark_unreplayable(self, what: str) -> None:
         """Note that the run did `what`, which cannot be replayed."""
 
-    def new_clock_and_random(self, name: str) -> ClockAndRandom:
-        """Create the replayable clock and random generators of the named job."""
+    def new_random(self, name: str) -> Randomness:
+        """Create the replayable random generators of the named job."""
 
     def enqueue(
         self,
@@ -124,7 +119,6 @@ class JobScheduler(Protocol):
         number: int,
         deliver: Callable[[], None],
         is_obsolete: Callable[[], bool],
-        sent_ns: int = 0,
     ) -> None:
         """Queue an event. `deliver` delivers it, unless `is_obsolete` returns True by then."""
 
@@ -142,6 +136,7 @@ class ThreadJobs:
         }
         self._jobs: dict[int, ThreadJob] = {}
         self._open: dict[int, ThreadJob] = {}  # jobs that are not yet known to be done
+        self._threads: dict[ThreadJob, None] = {}  # those that have, or are about to get, a thread
         self._names = Counter[str]()
         self.waits_for_loop: dict[Any, None] = {}  # The collector would track an empty set.
         self._of_steps: dict[Future[Any], None] = {}
@@ -158,19 +153,25 @@ class ThreadJobs:
                 self._open.pop(job.number, None)
         return [job for job in list(self._open.values()) if job.working]
 
+    def unrested(self) -> list[ThreadJob]:
+        """Return the jobs whose threads work, or wait with a time limit of their own."""
+        for job in list(self._threads):
+            if job.done or job.subtask.has_ended:
+                del self._threads[job]
+        return [job for job in list(self._threads) if job.wait != "untimed" and not job.future]
+
     @property
-    def are_unfinished(self) -> bool:
-        return not all(job.done for job in list(self._jobs.values()))
+    def may_wake_unseen(self) -> bool:
+        """Whether a thread waits for something other than a call, whose end would be an event."""
+        return any(not job.calls for job in list(self._threads))
 
-    def check_limits(self) -> None:
-        """Check the limits of the waits that have not ended, and may never end before the run."""
-        for job in list(self._jobs.values()) if self._run.clock.has_replayed else ():
-            job.time.check_limit()
-
-    def are_at_work_since(self, at_ns: int) -> bool:
-        """Return whether a thread is still at some work that it began by this time."""
-        jobs = list(self._jobs.values())
-        return any(job.is_at_work and job.time.began_ns <= at_ns for job in jobs)
+    def are_at_work(self, frames: Mapping[int, FrameType]) -> bool:
+        """Return whether a thread neither polls nor waits, given each thread's innermost frame."""
+        return any(
+            job.probe.state(frames[job.thread]) in ("working", "sleeping")
+            for job in self.unrested()
+            if job.wait is None and job.probe is not None and job.thread in frames
+        )
 
     @property
     def are_busy(self) -> bool:
@@ -233,16 +234,11 @@ class ThreadJobs:
         job = THIS_THREAD.job
         return job if isinstance(job, ThreadJob) and self._jobs.get(job.number) is job else None
 
-    def current_clock(self) -> ThreadClock:
-        """Return the clock of the current thread's job, or else that of the event loop."""
-        job = self.current()
-        return self._run.clock.main if job is None else job.time.clock
-
     def at_builtin_locks(self, frames: Mapping[int, FrameType]) -> Iterator[ThreadJob]:
         """Yield the jobs that are in a wait whose end no patch sees."""
         for job in list(self._open.values()):
             frame = frames.get(job.thread)
-            is_unseen = job.is_executing and not job.time.is_waiting
+            is_unseen = job.is_executing and job.wait is None
             if is_unseen and frame and job.probe and job.probe.state(frame) == "locked":
                 yield job
 
@@ -263,13 +259,6 @@ class ThreadJobs:
         `wrap` makes an asyncio future of it. `subtask` is the work behind it, if that is the run's.
         """
         job = self._new(FUTURE)
-
-        def note_waker(_: object) -> None:
-            if job.time.has_waited_for_work(as_waker()):
-                job.note_end()
-
-        if subtask is None:
-            work.add_done_callback(note_waker)
         job.subtask = subtask or job.subtask
         job.future = Context().run(wrap, work)
         return self._result_of(job, job.future)
@@ -307,12 +296,9 @@ class ThreadJobs:
         if parent is None and not self._loop.is_this_thread():
             return work  # the origin of this thread is unknown
         job = self._new(_function_name(work), parent)
-        job.time.begin_idling()  # It may have to wait for a free thread.
-        self._run.clock.background.add(job, lambda: job.done, job.time.idle_s)
 
         def adopted(*args: Any, **kwargs: Any) -> Any:
             """Run the work as this job, then mark it done and notify the run's scheduler."""
-            job.time.end_idling()
             try:
                 return run_as_job(job, work, *args, **kwargs)
             finally:
@@ -323,20 +309,10 @@ class ThreadJobs:
 
     def finish(self, job: ThreadJob) -> None:
         """Mark a job as done from its own thread, and notify the run's scheduler."""
-        job.time.begin_idling()
         job.done = True
-        ended_ns = job.note_end().at_ns
-        self._run.clock.note_outcome_of_work(job.time.began_ns)
-        self._run.clock.work_ended_s = self._loop.real_time()
-        if (starter := job.subtask.parent) is not None and starter.kind in ("agent", "task"):
-            starter.ended_ns = ended_ns  # anyio wakes that task without an event of the job.
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            Context().run(self._loop.call_soon_threadsafe, self._expire_limits, job)
+            Context().run(self._loop.call_soon_threadsafe, self._run.clock.count_work)
             Context().run(self._loop.call_soon_threadsafe, self._run.mark_active)
-
-    def _expire_limits(self, job: ThreadJob) -> None:
-        waiters = [who for each in job.subtask.lineage() for who in (each, each.waiter)]
-        self._run.clock.expire_limits(waiters.__contains__, job.subtask.ended_ns, job.time.lead_ns)
 
     def new_background(self, work: Any, parent: ThreadJob | None) -> ThreadJob:
         """Create the job under whose name the calls of a plain thread are recorded."""
@@ -345,7 +321,6 @@ class ThreadJobs:
         job.is_background = True
         job.subtask.kind = "thread"
         self._open.pop(job.number, None)
-        self._run.clock.background.add(job, lambda: job.done, job.time.idle_s)
         return job
 
     def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:
@@ -356,12 +331,8 @@ class ThreadJobs:
         number = _job_number(name)
         subtask = Subtask("job", self._run.subtasks.executing())
         self._run.subtasks.may_wait_unseen = True
-        sources = self._run.new_clock_and_random(name)
-        starter = parent.time.clock if parent else self._run.clock.main
-        began_ns = parent.time.began_ns if parent else starter.span_us * 1000
-        time = ThreadTime(sources.clock, self._run.clock, starter, began_ns)
-        job = ThreadJob(name, number, sources, subtask, time)
-        self._run.clock.note_new_work()
+        job = ThreadJob(name, number, self._run.new_random(name), subtask, self._run.catch_up)
+        self._threads[job] = None
         self._jobs[number] = self._open[number] = job
         if parent is not None:
             parent.children.append(job)
@@ -385,16 +356,12 @@ class ThreadJobs:
             else:
                 outer.set_result(inner.result())
 
-        self._run.clock.work_ended_s = self._loop.real_time()
         job.done = outer.done()
         if job.done:
             self._run.mark_active()
         else:
-            self._expire_limits(job)
-            is_own = job.subtask.root is self._run.subtasks.root
-            self._run.enqueue(
-                JOB_EVENT, job.number, deliver, outer.done, job.subtask.ended_ns if is_own else 0
-            )
+            self._run.clock.count_work()  # A time limit that this work has exceeded comes first.
+            self._run.enqueue(JOB_EVENT, job.number, deliver, outer.done)
 
     def call_soon_threadsafe(
         self, callback: Any, args: tuple[Any, ...], send: Callable[..., Any]
@@ -404,23 +371,20 @@ class ThreadJobs:
         `send` is the event loop's real `call_soon_threadsafe`.
         """
         job, context = self.current(), copy_context()
-        sent_ns = 0 if job is None else job.time.clock.peek_ns()
         context.run(JOB.set, job)
         context.run(SUBTASK.set, self._run.subtasks.executing())
         handle = asyncio.Handle(callback, args, self._loop, context)
-        send(self._enqueue_callback, job, handle, sent_ns, context=Context())
+        send(self._enqueue_callback, job, handle, context=Context())
         return handle
 
-    def _enqueue_callback(
-        self, job: ThreadJob | None, handle: asyncio.Handle, sent_ns: int
-    ) -> None:
+    def _enqueue_callback(self, job: ThreadJob | None, handle: asyncio.Handle) -> None:
         """Queue a thread's callback as an event. An unknown thread prevents a replay."""
         if job is None:
             self._run.mark_unreplayable(
                 "receives a callback from a thread that its run did not start"
             )
         number = 0 if job is None else job.number
-        self._run.enqueue(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled, sent_ns)
+        self._run.enqueue(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled)
 
 
 def _job_number(name: str) -> int:
@@ -431,14 +395,10 @@ def _job_number(name: str) -> int:
 def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call `work` with `job` set as this thread's current job."""
     before, THIS_THREAD.job = THIS_THREAD.job, job
-    job.probe = ThreadProbe()
-    job.thread = threading.get_ident()
+    job.note_thread()
     token = STARTING_JOB.set(job)
     was_executing = job.is_executing
     job.is_executing = True
-    if not was_executing:
-        job.time.resume()  # It may have waited for a thread of its pool.
-        job.time.follow(THIS_THREAD.last_work)
     try:
         if job.is_withdrawn:
             raise ThreadCancelled
@@ -449,7 +409,6 @@ def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs
         job.is_executing = was_executing
         if not was_executing:
             job.subtask.note_end()
-            THIS_THREAD.last_work = job.note_end()
         STARTING_JOB.reset(token)
         THIS_THREAD.job = before
 

@@ -88,17 +88,6 @@ class ThreadProbe:
         return self._state
 
 
-def has_native_work() -> bool:
-    """Return whether a thread that Python has not started is running, as in Polars or torch."""
-    of_python = {str(thread.native_id) for thread in threading.enumerate()}
-    of_python.add(str(threading.get_native_id()))  # A fork leaves the main thread's id outdated.
-    for task in Path("/proc/self/task").glob("*"):
-        with contextlib.suppress(OSError):
-            if task.name not in of_python and b") R " in (task / "stat").read_bytes():
-                return True
-    return False
-
-
 def waiting_frame(frame: FrameType) -> FrameType:
     """Return the frame that would be innermost if no wait or sleep were patched."""
     while frame.f_back and _is_patched_wait(frame):

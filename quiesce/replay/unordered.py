@@ -2,7 +2,8 @@
 
 Rollouts that share a semaphore, a pool or a polled flag wait at other points after a restore than
 before it. Such a replay is one more valid execution of the loop: each call gets the recorded reply
-to the same request, and seems to take no longer than it did.
+to the same request, and counts no longer than it did towards time limits. On the clocks that the
+run reads, each reply comes no earlier than it did, so they catch up with the true time.
 """
 
 from __future__ import annotations
@@ -52,6 +53,8 @@ class UnorderedReplay:
         self._last_call = journal.issued
         self._is_reordered = False
         self._took_us: dict[int, int] = {}
+        replies = (event for event in self._events if event.kind == REPLY)
+        self._shown_us = {event.key: event.at_us + event.ahead_us for event in replies}
         # When each call ends at the latest.
         self._due_us = dict.fromkeys(awaited, clock.elapsed_us())
         self._real_deadlines_s: dict[int, float] = {}  # by timer
@@ -244,7 +247,8 @@ class UnorderedReplay:
         now_us, wall_us = self._clock.now()
         at_us = max(now_us, at_us)
         wall_us += at_us - now_us
-        return Event(kind, number, self._last_call, at_us, wall_us, self._clock.ahead_us)
+        ahead_us = max(self._clock.ahead_us, self._shown_us.get((kind, number), 0) - at_us)
+        return Event(kind, number, self._last_call, at_us, wall_us, ahead_us)
 
 
 def is_due(timer: Timer, at_us: int) -> bool:

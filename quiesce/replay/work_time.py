@@ -2,7 +2,7 @@
 
 A call that begins at time t, and on which its server works for d seconds, ends at t + d, however
 long quiesce has delayed it. A rollout's clock never runs ahead of any of its open calls. While it
-has none, the clock follows real time, except during holds.
+has none, the clock follows real time, except during holds. `RunClock` adds the rollout's own work.
 """
 
 from __future__ import annotations
@@ -18,8 +18,6 @@ from types import FrameType
 from typing import NamedTuple, Protocol
 
 from quiesce.participants.local.sharing import thread_frames
-from quiesce.replay.thread_probe import has_native_work
-from quiesce.replay.thread_time import ThreadTime
 
 EPSILON_S = 1e-6
 POLL_S = 0.25  # between two checks of a call that makes no progress
@@ -30,20 +28,15 @@ STALL_SAMPLE = 2  # This many of the oldest and of the newest model calls show a
 
 def real_time_s(loop: asyncio.AbstractEventLoop) -> float:
     """Return the event loop's own time, even to the code of a run."""
-    return Context().run(loop.time)
+    real_time: Callable[[], float] = getattr(loop, "real_time", loop.time)
+    return real_time()
 
 
 class Work(NamedTuple):
-    """For how long a server has worked on a call, and for how much of that it has sent nothing.
-
-    Attributes:
-        untimed_s: For how much longer it may have worked, while quiesce could not tell. It is
-            negative if that much of `worked_s` may have been a wait for a held rollout.
-    """
+    """For how long a server has worked on a call, and for how much of that it has sent nothing."""
 
     worked_s: float
     silent_s: float
-    untimed_s: float = 0.0
 
 
 class Stopwatch:
@@ -82,12 +75,6 @@ class Waiter(Protocol):
     def on_peers_delayed(self, frames: Mapping[int, FrameType]) -> None:
         """React to a growth of `HoldTimes.delayed_s`."""
 
-    def locked_threads(self, frames: Mapping[int, FrameType]) -> list[ThreadTime]:
-        """Return the clocks of its threads that seem to wait for a built-in lock."""
-
-    def on_long_hold(self, held_s: float) -> None:
-        """React to the end of a hold that has lasted `LONG_HOLD_S` or more."""
-
 
 class HoldTimes:
     """A server's time outside its holds. All runs share it, so that a hold visits none of them.
@@ -115,9 +102,8 @@ class HoldTimes:
         self._watching: asyncio.Task[None] | None = None
         self._delayed_until_s = 0.0
         self._held_since_s = 0.0
-        self._closed_s = 0.0
         self._loop = loop
-        self._probing: asyncio.TimerHandle | None = None
+        self._working: dict[Callable[[Mapping[int, FrameType]], bool], None] = {}
         self.follow(closed=False, holds_replies=False)
 
     def follow(self, *, closed: bool, holds_replies: bool) -> None:
@@ -126,13 +112,6 @@ class HoldTimes:
             self._held_since_s = self.real_s()
         if not (closed or self.open.is_running):
             self.released_s = self.real_s()
-            self._stop_probing()
-            held_s = self.released_s - self._closed_s
-            for waiter in self.waiters if held_s >= LONG_HOLD_S else ():
-                waiter.on_long_hold(held_s)
-        elif closed and self.open.is_running:
-            self._closed_s = self.real_s()
-            self._probe_soon()
         self.open.run_if(not closed)
         self.delivering.run_if(not holds_replies)
         if not closed:
@@ -140,34 +119,19 @@ class HoldTimes:
                 wake()
             self.waiting.clear()
 
-    def _probe_soon(self) -> None:
-        """Keep looking for threads at built-in locks during a hold, as one look cannot tell."""
+    def keep_sampling(self, sample: Callable[[Mapping[int, FrameType]], bool]) -> None:
+        """Call `sample` with the frames of all threads every `POLL_S`, until it returns False."""
+        if not self._working:
+            Context().run(self._loop.call_later, POLL_S, self._sample_work)
+        self._working[sample] = None
 
-        def probe() -> None:
-            self._locked_threads()
-            self._probe_soon()
-
-        delay_s = max(POLL_S, (self.real_s() - self._closed_s) / 8)
-        if self.waiters:
-            self._probing = Context().run(self._loop.call_later, delay_s, probe)
-
-    def _stop_probing(self) -> None:
-        if self._probing is not None:
-            self._probing.cancel()
-            self._probing = None
-            if self.released_s - self._closed_s >= POLL_S:
-                self._resume_locked_threads()
-
-    def _locked_threads(self) -> list[ThreadTime]:
+    def _sample_work(self) -> None:
         with thread_frames() as frames:
-            return [each for waiter in list(self.waiters) for each in waiter.locked_threads(frames)]
-
-    def _resume_locked_threads(self) -> None:
-        """Take a delay off their clocks, unless they may be waiting for a native library."""
-        threads = self._locked_threads()
-        if threads and not has_native_work():
-            for thread in threads:
-                thread.resume()
+            ended = [sample for sample in list(self._working) if not sample(frames)]
+        for sample in ended:
+            del self._working[sample]
+        if self._working:
+            self._loop.call_later(POLL_S, self._sample_work)
 
     def note_delay(self, call: OpenCall) -> None:
         """Add a call's new delay to `delayed_s`, which never grows faster than time passes."""
@@ -182,7 +146,6 @@ class HoldTimes:
             with thread_frames() as frames:
                 for waiter in list(self.waiters):
                     waiter.on_peers_delayed(frames)
-            self._resume_locked_threads()
 
     def watch_for_stalls(self) -> None:
         """Stop the clocks of waiting runs whenever quiesce delays all model calls."""
@@ -242,7 +205,6 @@ class OpenCall:
         self.opened_s = holds.open.read_s()  # plus the delays that `holds` has noted
         self.is_finished = False
         self.has_reports = False
-        self.is_limit_in_doubt = False
         self.has_sent_piece = False  # of a stream, in its last try
         self.last_try = Work(0.0, 0.0)
         self._holds = holds
@@ -304,6 +266,10 @@ class OpenCall:
         self.opened_s += at_s - self.began_s
         self.began_s = at_s
 
+    def continue_at(self, at_s: float) -> None:
+        """Count the try in flight as having come this far on the rollout's clock."""
+        self._watch.set(max(self._watch.read_s(), at_s - self.began_s))
+
     def take_back(self, stall_s: float) -> None:
         """Leave a stall of this process out of the estimate for the try in flight."""
         if self.is_running:
@@ -350,10 +316,9 @@ class OpenCall:
         took_s = self._holds.real_s() - self._sent_s
         # A call that ends during a hold has not waited for that hold. A longer one may have.
         held_s = min(self._holds.held_s(), took_s)
-        worked_s, silent_s, _ = self.estimate
+        worked_s, silent_s = self.estimate
         silent_s = max(self._head_s, silent_s + (0.0 if self._received_s else held_s))
-        untimed_s = took_s - worked_s - held_s
-        return Work(worked_s + held_s, silent_s, untimed_s if untimed_s >= LONG_HOLD_S else 0.0)
+        return Work(worked_s + held_s, silent_s)
 
     def finish(self, took_s: float | None = None) -> None:
         """Fix the call's duration, which by default is that of its last try. Safe to repeat."""

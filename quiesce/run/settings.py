@@ -78,6 +78,7 @@ class BatchSettings:
     api_key_env: str | None = None
     openai_base_url: str | None = None
     replay_effects: bool = False
+    fast_restore: bool = False
     clock: ClockKind = "active"
     no_call_retries: bool = False
     moved: tuple[str, ...] = ()
@@ -89,11 +90,13 @@ class BatchSettings:
         Raises:
             ValueError: The settings do not fit together.
         """
-        if self.replay_effects and self.command is not None:
-            raise ValueError("--replay-effects applies only to --agent. Leave it out.")
         agent_options = {"call_retries": not self.no_call_retries}
-        if self.replay_effects:
-            agent_options["replay_effects"] = True
+        for name in ("replay_effects", "fast_restore"):
+            if getattr(self, name):
+                agent_options[name] = True
+                if self.command is not None:
+                    flag = name.replace("_", "-")
+                    raise ValueError(f"--{flag} applies only to --agent. Leave it out.")
         tokens = "wanted" if self.token_ids and not rescores else "given"
         specs = server_specs(
             agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,

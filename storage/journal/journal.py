@@ -10,7 +10,6 @@ from __future__ import annotations
 import ctypes
 import gc
 import itertools
-import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
@@ -90,14 +89,12 @@ class Entry:
             is stored for reading; replay compares `digest` instead.
         times_ms: When the call began and, if it has, when it ended, on the rollout's clock. It is
             empty for an agent server's loops, whose events have the times, unless the reply was
-            recorded before its time had come, or the rollout has run again since.
+            recorded before its time had come, the loop gave the call up, or it has run again since.
         unused: The rollout ran again without repeating the call, which therefore does not count.
         inputs: A digest of a tool call's headers or a step's variables, which a rerun compares too.
         holds_images: `request` is verbatim, so the call's row need not contain its images.
         last_overlap: If it overlapped other calls to its session, the highest number among them and
             itself, or else 0. Their revisions are in the order in which they ended (W97).
-        untimed_ms: For how much longer than the run's clock says its server may have worked.
-            It is negative if that may have been for a shorter time.
         preceded_by: If it is a failed call to a model, the calls that any run had made by the time
             it got that failure, as ranges from a first to a last number. They are no retries.
             A call leaves them when a run makes it as a reaction to the failure. One that a rerun
@@ -123,7 +120,6 @@ class Entry:
     inputs: str = ""
     holds_images: bool = False
     last_overlap: int = 0
-    untimed_ms: int = 0
     preceded_by: tuple[tuple[int, int], ...] = ()
 
     @property
@@ -185,7 +181,7 @@ class Event(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_field
         at_us: The run's monotonic time at delivery.
         wall_us: The run's wall-clock time at delivery.
         ahead_us: How far the clocks that the loop reads were ahead of those two, which its timers
-            follow, because its code had kept running during holds.
+            follow, and which leave out holds.
     """
 
     kind: str
@@ -374,6 +370,7 @@ class Record(IncrementalHistory[Entry]):
         suspects: The evidence that its calls have caused an outage, as its server encodes it.
         max_turns: The limit of its newest run, if that had one.
         trained_models: The models whose calls counted towards that limit, if not all did.
+        worked_ms: For how long the rollout was not at rest, which a restore cannot skip.
     """
 
     addresses: tuple[Address, ...] = ()
@@ -387,6 +384,7 @@ class Record(IncrementalHistory[Entry]):
     suspects: str = ""
     max_turns: int | None = None
     trained_models: tuple[str, ...] = ()
+    worked_ms: int = 0
 
     def _fields_since(self, before: Self) -> dict[str, Any] | None:
         fields = super()._fields_since(before)
@@ -412,6 +410,7 @@ class Record(IncrementalHistory[Entry]):
             suspects=part.suspects,
             max_turns=part.max_turns,
             trained_models=part.trained_models,
+            worked_ms=part.worked_ms,
         )
 
 
@@ -468,6 +467,7 @@ class Journal:
         self.suspects = record.suspects
         self.max_turns = record.max_turns
         self.trained_models = record.trained_models
+        self.worked_ms = record.worked_ms
         self.delivered = 0  # events delivered to this run so far
         # The number of entries before the first model call in flight, and the turns among them.
         # They are cached so that each turn does not scan all earlier ones.
@@ -723,9 +723,6 @@ class Journal:
         times_ms = tuple(round(at_s * 1e3 - self.beginning.at_us / 1e3) for at_s in times_s)
         self._put(evolve(self.entry(entry.number), times_ms=times_ms))
 
-    def note_untimed(self, entry: Entry, untimed_s: float) -> None:
-        self._put(evolve(self.entry(entry.number), untimed_ms=math.ceil(untimed_s * 1e3)))
-
     def note_failure_received(self, entry: Entry, earlier: Iterable[tuple[int, int]]) -> None:
         """Record which calls precede this failure: the ranges `earlier`, and this run's calls."""
         made = self._order or (*range(1, self.issued + 1), *self._early)
@@ -855,6 +852,7 @@ class Journal:
             suspects=self.suspects,
             max_turns=self.max_turns,
             trained_models=self.trained_models,
+            worked_ms=self.worked_ms,
         )
 
     def committed(self) -> list[Entry]:
@@ -1018,6 +1016,6 @@ def rewound(record: Record, number: int) -> Record:
         """Return the entry, without its outcome if the loop must wait for it again."""
         if entry.server != server or entry.number < number:
             return entry
-        return evolve(entry, outcome=None, revision=None, untimed_ms=0, preceded_by=())
+        return evolve(entry, outcome=None, revision=None, preceded_by=())
 
     return evolve(record, entries=tuple(map(then, record.entries)))

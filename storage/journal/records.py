@@ -66,6 +66,7 @@ def encode_journal(record: Record, *, binary: bool = False) -> dict[str, Any]:
         **({"suspects": record.suspects} if record.suspects else {}),
         **({"max_turns": record.max_turns} if record.max_turns else {}),
         **({"trained_models": record.trained_models} if record.trained_models else {}),
+        **({"worked_ms": record.worked_ms} if record.worked_ms else {}),
     }
 
 
@@ -89,8 +90,6 @@ def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[
         record["holds_images"] = True
     if entry.last_overlap:
         record["last_overlap"] = entry.last_overlap
-    if entry.untimed_ms:
-        record["untimed_ms"] = entry.untimed_ms
     if entry.preceded_by:
         record["preceded_by"] = entry.preceded_by
     if entry.row is not None:
@@ -179,6 +178,7 @@ def decode_journal(
             saved.suspects,
             saved.max_turns,
             saved.trained_models,
+            saved.worked_ms,
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal is damaged: {problem}") from None
@@ -276,7 +276,6 @@ class _Entry(Struct, gc=False):
     inputs: str = ""
     holds_images: bool = False
     last_overlap: int = 0
-    untimed_ms: int = 0
     preceded_by: tuple[tuple[int, int], ...] = ()
 
     def build(self, number: int, outcomes: _Outcomes) -> Entry:
@@ -309,7 +308,6 @@ class _Entry(Struct, gc=False):
             self.inputs,
             self.holds_images,
             self.last_overlap,
-            self.untimed_ms,
             self.preceded_by,
         )
 
@@ -331,4 +329,5 @@ class _Journal(Struct, gc=False):
     suspects: str = ""
     max_turns: int | None = None
     trained_models: tuple[str, ...] = ()
+    worked_ms: int = 0
     readings: dict[str, str] = msgspec.field(default_factory=dict)

@@ -17,11 +17,13 @@ from quiesce.storage.journal.journal import (
     STEP,
     Beginning,
     Entry,
+    Failure,
     Journal,
     Record,
     ReplayMismatch,
     as_unused,
 )
+from quiesce.storage.journal.unrecorded import CONNECTION
 from quiesce.util.reply import Reply
 
 FUTURE = "concurrent.futures.Future"  # names the job, and the step, of a future that a run awaits
@@ -54,6 +56,12 @@ def can_rerun_objects(record: Record) -> bool:
     return bool(calls) and not any(NEW_IDS in outcome.headers for outcome in outcomes)
 
 
+def has_live_calls(record: Record) -> bool:
+    """Return whether a rerun sends requests before it has caught up, which need the true time."""
+    has_connection = any(action.kind == CONNECTION for action in record.unrecorded)
+    return has_connection or any(entry.last_overlap for entry in record.entries)
+
+
 def has_replayed_step(journal: Journal) -> bool:
     """Return whether a replay has taken a step's outcome from its journal."""
     left = {entry.number for entry in journal.unclaimed()}
@@ -80,7 +88,7 @@ def for_rerun(
 ) -> Record:
     """Return a journal with the same calls, but without the events and clock reads of their run.
 
-    Its clocks begin so that they show the real time once the run has caught up. The calls to
+    It begins so long ago that its calls end now. The calls to
     `unsaved_tools` are made again, and so are those to a session in which calls have overlapped.
     """
     begun = record.beginning
@@ -155,6 +163,7 @@ class SavedCalls:
             or (was_replay and not is_user_step(calls[0]))
         }
         self.has_stood_in = False
+        self._met = set[int]()  # the abandoned calls that this run has made again
         self._turns_before_new_call: int | None = None
 
     @property
@@ -214,6 +223,20 @@ class SavedCalls:
             call = f"{method} {server}{route.partition('?')[0]}"
             self._drop(f"{call} differs from the saved call {left[0].number}", [series])
         return None
+
+    def unanswered_s(self, entry: Entry) -> float:
+        """Return for how long an earlier run has waited in vain for a call like this new one.
+
+        Each such wait counts once. One that an outage has caused does not count.
+        """
+        left = self._left.get(self._series_of(entry.server, entry.route), [])
+        for saved in left:
+            is_equal = saved.is_kind(entry.server, entry.method, entry.route, entry.digest)
+            has_verdict = isinstance(saved.outcome, Failure) and saved.outcome.verdict
+            if is_equal and saved.abandoned and not has_verdict and saved.number not in self._met:
+                self._met.add(saved.number)
+                return (saved.times_ms[-1] - saved.times_ms[0]) / 1e3
+        return 0.0
 
     def finish(self, *, has_failed: bool) -> None:
         """Take the calls that the loop has not repeated out of the sample.

@@ -1,17 +1,15 @@
-"""Code that runs measures real time in a pause, and code that the pause holds does not."""
+"""Clocks are true. Time limits leave a pause out while a rollout only waits, and count its work."""
 
 import asyncio
-import contextlib
-import shutil
 import time
 
 import pytest
 
 from quiesce import Job, Participant
 from tests.jobs import timed_agents
-from tests.jobs.model import served, until
+from tests.jobs.model import until
 from tests.jobs.run_folder import Folder
-from tests.jobs.timed_agents import AWAITED, BLOCKING, CALLERS, LIMIT_S, UNTIMED
+from tests.jobs.timed_agents import AWAITED, BLOCKING, CALLERS, LIMIT_S
 
 PAUSE_S = 2 * LIMIT_S
 
@@ -54,7 +52,7 @@ async def test_a_slow_program_misses_its_limit_in_a_pause(model, tmp_path):
     assert {one.task["way"]: one.reward for [one] in groups} == dict.fromkeys(AWAITED, -1)
 
 
-async def test_a_slow_program_that_meets_a_handmade_deadline_in_a_pause_is_marked(model, tmp_path):
+async def test_a_slow_program_misses_a_handmade_deadline_in_a_pause(model, tmp_path):
     usual = {"folder": str(tmp_path), "limit_s": PAUSE_S}
     tasks = [usual | {"way": way} for way in timed_agents.DEADLINES]
     async with Job(tmp_path / "job", agent=timed_agents.sets_deadline, model=model.url) as job:
@@ -65,16 +63,16 @@ async def test_a_slow_program_that_meets_a_handmade_deadline_in_a_pause_is_marke
             (tmp_path / "end").touch()
             await asyncio.sleep(LIMIT_S)
         groups = await playing
-    assert [one.task["way"] for [one] in groups if one.reward and not one.uncertain_times] == []
+    assert [one.task["way"] for [one] in groups if one.reward] == []
 
 
 @pytest.mark.parametrize("limit_s", [None, 3 * PAUSE_S])
 @pytest.mark.parametrize("in_thread", [False, True])
-async def test_work_beside_a_held_call_counts_in_full_or_is_marked(
-    model, tmp_path, in_thread, limit_s
-):
+async def test_work_beside_a_held_call_counts_in_full(model, tmp_path, in_thread, limit_s):
     usual = {"folder": str(tmp_path), "limit_s": limit_s, "in_thread": in_thread}
-    tasks = [usual | {"way": way} for way in timed_agents.BACKGROUND]
+    # A thread that has a turn must not outlive its rollout, as it would after a timeout.
+    ways = [way for way in timed_agents.BACKGROUND if not (limit_s and "has called" in way)]
+    tasks = [usual | {"way": way, "programs": len(ways)} for way in ways]
     model.holds = lambda prompt, turn: prompt != "free"
     async with Job(tmp_path / "job", agent=timed_agents.works_beside_call, model=model.url) as job:
         playing = asyncio.create_task(job.play(1, tasks))
@@ -85,7 +83,7 @@ async def test_work_beside_a_held_call_counts_in_full_or_is_marked(
             (tmp_path / "end").touch()
             await asyncio.sleep(LIMIT_S)
         groups = await playing
-    rewards = {one.task["way"]: one.reward for [one] in groups if not one.uncertain_times}
+    rewards = {one.task["way"]: one.reward for [one] in groups}
     assert {way: it for way, it in rewards.items() if 0 < it < 4 * PAUSE_S} == {}
 
 
@@ -115,7 +113,7 @@ async def test_a_slow_save_hides_no_work_beside_a_call_that_is_not_sent_yet(mode
         slow.is_armed = True
         await job.save()
         [[rollout]] = await playing
-    assert rollout.uncertain_times or rollout.reward >= 2 * PAUSE_S
+    assert rollout.reward >= 2 * PAUSE_S
 
 
 @pytest.mark.parametrize(
@@ -126,7 +124,7 @@ async def test_a_slow_save_hides_no_work_beside_a_call_that_is_not_sent_yet(mode
         (timed_agents.calls_in_threads, 2),
     ],
 )
-async def test_helpers_that_idle_beside_a_held_call_cause_no_mark(model, tmp_path, agent, held):
+async def test_helpers_that_idle_beside_a_held_call_use_up_no_limit(model, tmp_path, agent, held):
     model.holds = lambda prompt, turn: True
     async with Job(tmp_path, agent=agent, model=model.url) as job:
         playing = asyncio.create_task(job.play(1, [{}]))
@@ -139,20 +137,24 @@ async def test_helpers_that_idle_beside_a_held_call_cause_no_mark(model, tmp_pat
     assert not rollout.doubtful
 
 
-async def test_a_duration_that_a_replay_shortens_is_marked(model, tmp_path):
-    tasks = [{"way": way} for way in timed_agents.UNRECORDED_CLOCKS]
-    options = {"agent": timed_agents.reads_unrecorded_clock, "model": model.url}
-    model.holds = lambda prompt, turn: prompt.startswith("held")
+async def test_a_thread_measures_a_saved_call_as_it_was(model, tmp_path):
+    tasks = [{"way": way} for way in timed_agents.THREAD_CLOCKS]
+    options = {"agent": timed_agents.times_call_in_thread, "model": model.url}
+    model.holds = lambda prompt, turn: True
     async with Job(tmp_path, **options) as job:
         playing = asyncio.create_task(job.play(1, tasks))
         await until(lambda: len(model.held) == len(tasks))
+        await asyncio.sleep(4 * PAUSE_S)
+        model.holds = lambda prompt, turn: prompt.startswith("held")
+        await until(lambda: sum(name.startswith("held") for name, _ in model.held) == len(tasks))
         playing.cancel()
     await until(lambda: not model.held)
     model.release()
     await asyncio.sleep(LIMIT_S)
     async with Job(tmp_path, **options) as job:
         groups = await job.play(1, tasks)
-    assert [one.task["way"] for [one] in groups if not one.uncertain_times] == ["none"]
+    assert [one.task["way"] for [one] in groups if one.reward < 3 * PAUSE_S] == []
+    assert not model.repeated
 
 
 async def test_programs_that_end_in_one_pause_keep_their_own_times(model, tmp_path):
@@ -168,49 +170,14 @@ async def test_programs_that_end_in_one_pause_keep_their_own_times(model, tmp_pa
             for name in ("half", "end"):
                 (tmp_path / name).touch()
                 await asyncio.sleep(PAUSE_S + LIMIT_S)
-        *awaited, [polled] = await playing
-    for [one] in awaited:
-        assert one.reward > LIMIT_S / 2
-        assert not one.uncertain_times
-    assert polled.uncertain_times
+        groups = await playing
+    assert [one.task["way"] for [one] in groups if one.reward < LIMIT_S / 2] == []
 
 
-async def test_a_time_that_a_pause_obscures_is_marked_if_the_agent_depends_on_it(model, tmp_path):
-    async def slow_app(scope, receive, send):
-        if scope["type"] == "http":
-            (tmp_path / f"began-{scope['client'][1]}").touch()
-            await until((tmp_path / "last").exists)
-        await timed_agents.date_tool(scope, receive, send)
-
-    model.holds = lambda prompt, turn: prompt == "held"
-    with served(slow_app) as url:
-        tasks = [
-            {"way": way, "reads": reads, "limit_s": 3600, "folder": str(tmp_path), "url": url}
-            for way in UNTIMED
-            for reads in (False, True)
-        ]
-        async with Job(tmp_path / "job", agent=timed_agents.untimed, model=model.url) as job:
-            playing = asyncio.create_task(job.play(1, tasks))
-            await until_begun(tmp_path, 10)
-            await until(lambda: len(model.requests) >= len(tasks) + 6)
-            async with job.engine.paused("weights", generations="abort"):
-                (tmp_path / "half").touch()
-                await asyncio.sleep(2 * PAUSE_S)
-            model.release()
-            await until_begun(tmp_path, 12)
-            for name in ("end", "last"):
-                await asyncio.sleep(LIMIT_S)
-                (tmp_path / name).touch()
-            groups = await playing
-    marked = [(one.task["way"], one.task["reads"]) for [one] in groups if one.uncertain_times]
-    assert marked == [(way, True) for way in UNTIMED]
-
-
-@pytest.mark.parametrize("clock", ["active", "real"])
-async def test_a_pause_uses_up_no_limit_around_a_call(model, tmp_path, clock):
+async def test_a_pause_uses_up_no_limit_around_a_call(model, tmp_path):
     tasks = [{"way": way, "folder": str(tmp_path)} for way in CALLERS]
     model.holds = lambda prompt, turn: prompt == "held"
-    options = {"model": model.url, "group_size": 2, "clock": clock}
+    options = {"model": model.url, "group_size": 2}
     async with Job(tmp_path / "job", agent=timed_agents.caller, **options) as job:
         playing = asyncio.create_task(job.play(1, tasks))
         await until_begun(tmp_path, 2 * len(tasks))
@@ -218,25 +185,14 @@ async def test_a_pause_uses_up_no_limit_around_a_call(model, tmp_path, clock):
             await asyncio.sleep(PAUSE_S)
         model.release()
         rollouts = [one for group in await playing for one in group]
-    stopped = ["timers"] if clock == "real" else ["timers", "loop", "thread"]
-    charged = [
-        (one.task["way"], name)
-        for one in rollouts
-        for name in stopped
-        if one.result[name] < LIMIT_S
-    ]
-    assert charged == []
-    assert {one.result["is_true"] for one in rollouts} == {clock == "real"}
-    assert {one.clock_lag_s >= LIMIT_S for one in rollouts} == {clock == "active"}
+    assert [one.task["way"] for one in rollouts if one.result["left_out_s"] < LIMIT_S] == []
+    assert all(one.result["is_true"] for one in rollouts)
 
 
-@pytest.mark.parametrize("clock", ["active", "real"])
-async def test_a_pause_extends_known_limits_beside_a_heartbeat_and_marks_others(
-    model, tmp_path, clock
-):
+async def test_a_pause_extends_known_limits_beside_a_heartbeat(model, tmp_path):
     tasks = [{"way": way} for way in timed_agents.LIMITED]
     model.holds = lambda prompt, turn: prompt == "held"
-    options = {"model": model.url, "clock": clock, "on_error": "return"}
+    options = {"model": model.url, "on_error": "return"}
     async with Job(tmp_path, agent=timed_agents.limited, **options) as job:
         playing = asyncio.create_task(job.play(1, tasks))
         await until(lambda: len(model.requests) >= len(tasks) and model.held)
@@ -245,8 +201,6 @@ async def test_a_pause_extends_known_limits_beside_a_heartbeat_and_marks_others(
         model.release()
         rollouts = [one for [one] in await playing]
     assert [one.reward for one in rollouts] == [1.0] * len(tasks)
-    marked = [one.task["way"] for one in rollouts if one.uncertain_times]
-    assert marked == (["thread", "process"] if clock == "active" else ["thread"])
 
 
 async def test_a_pause_extends_a_threads_limit_around_a_call_that_begins_in_it(model, tmp_path):
@@ -260,23 +214,6 @@ async def test_a_pause_extends_a_threads_limit_around_a_call_that_begins_in_it(m
             await asyncio.sleep(timed_agents.LONG_LIMIT_S + PAUSE_S)
         groups = await playing
     assert [(one.error, one.doubtful) for [one] in groups] == [(None, False)] * 2
-
-
-async def test_a_deadline_that_reaches_another_process_after_a_pause_is_marked(model, tmp_path):
-    values = ("date", "monotonic", "duration")
-    tasks = [{"way": way, "value": value} for way in timed_agents.HANDOVERS for value in values]
-    model.holds = lambda prompt, turn: prompt == "held"
-    async with Job(tmp_path, agent=timed_agents.hands_over, model=model.url) as job:
-        playing = asyncio.create_task(job.play(1, tasks))
-        await until(lambda: len(model.requests) >= len(tasks))
-        async with job.engine.paused("weights", generations="abort"):
-            await asyncio.sleep(LIMIT_S)
-        model.release()
-        rollouts = [one for [one] in await playing]
-    wrong = [
-        one.task for one in rollouts if one.uncertain_times == (one.task["value"] == "duration")
-    ]
-    assert not [(task["way"], task["value"]) for task in wrong]
 
 
 async def test_real_clocks_count_the_downtime_and_keep_the_turns(model, tmp_path):
@@ -294,44 +231,25 @@ async def test_real_clocks_count_the_downtime_and_keep_the_turns(model, tmp_path
     async with Job(tmp_path, agent=timed_agents.dates, **options) as job:
         groups = await job.play(1, tasks)
     assert min(date for [one] in groups for date in one.result["seen"]) > restarted_s
-    assert [(one.ran_again, one.doubtful) for [one] in groups] == [(False, False), (False, True)]
+    assert [(one.ran_again, one.doubtful) for [one] in groups] == [(False, False)] * 2
     assert not model.repeated
 
 
-@pytest.mark.parametrize("flags", [(), ("--clock", "real")])
-def test_a_rescoring_repeats_a_reading_or_marks_its_row(model, tmp_path, flags):
+def test_a_rescoring_begins_at_the_date_of_its_rollout(model, tmp_path):
     folder = Folder(tmp_path, model)
     folder.write([{"n": 1}])
     agent = "--agent", "tests.jobs.timed_agents:clock_reading"
-    folder.run(*flags, agent=agent)
+    folder.run(agent=agent)
     [first] = folder.results()
-    folder.run(*flags, "--rescore", agent=agent)
+    time.sleep(PAUSE_S)
+    rescored_s = time.time()
+    folder.run("--rescore", agent=agent)
     [again] = folder.results()
-    assert (again["reward"] > first["reward"]) == bool(flags)
-    assert again["marks"] == ("uncertain_times" if flags else "")
+    assert first["reward"] - PAUSE_S < again["reward"] < rescored_s
+    assert not again["marks"]
 
 
-@pytest.mark.parametrize(("agent", "is_marked"), [("untimed", True), ("times_a_step", False)])
-async def test_an_installed_agent_is_marked_if_a_step_passes_it_a_date(
-    model, tmp_path, monkeypatch, agent, is_marked
-):
-    packages = tmp_path / "site-packages"
-    packages.mkdir()
-    shutil.copy(timed_agents.__file__, packages / "installed.py")
-    monkeypatch.syspath_prepend(packages)
-    model.holds = lambda prompt, turn: prompt == "held"
-    task = {"way": "a step's clock", "reads": True, "limit_s": None}
-    async with Job(tmp_path / "job", agent=f"installed:{agent}", model=model.url) as job:
-        playing = asyncio.create_task(job.play(1, [task]))
-        await until(lambda: model.held)
-        async with job.engine.paused("weights", generations="abort"):
-            await asyncio.sleep(LIMIT_S)
-        model.release()
-        [[rollout]] = await playing
-    assert rollout.uncertain_times == is_marked
-
-
-async def test_another_clock_agrees_with_the_rollouts_or_marks_it(model, tmp_path):
+async def test_all_clocks_agree_after_a_pause(model, tmp_path):
     ways = [*timed_agents.BOUND_CLOCKS, *timed_agents.PROCESS_STEPS]
     model.holds = lambda prompt, turn: prompt == "held"
     async with Job(tmp_path / "job", agent=timed_agents.compares_clocks, model=model.url) as job:
@@ -341,26 +259,13 @@ async def test_another_clock_agrees_with_the_rollouts_or_marks_it(model, tmp_pat
             await asyncio.sleep(LIMIT_S)
         model.release()
         groups = await playing
-    assert [one.task["way"] for [one] in groups if one.reward] == [*timed_agents.BOUND_CLOCKS]
-    assert [one.task["way"] for [one] in groups if one.uncertain_times] == ["date"]
+    assert [one.task["way"] for [one] in groups if not one.reward] == []
 
 
 @pytest.mark.parametrize("options", [{"clock": "wall"}, {"agent_options": {"clock": "real"}}])
 def test_a_wrong_clock_is_refused(tmp_path, options):
     with pytest.raises(ValueError, match="clock"):
         Job(tmp_path, agent=timed_agents.grader, model="http://127.0.0.1:9/v1", **options)
-
-
-async def test_an_abandoned_thread_that_ends_in_a_pause_adds_no_time(model, tmp_path):
-    model.holds = lambda prompt, turn: prompt == "held"
-    async with Job(tmp_path, agent=timed_agents.abandons_anyio_thread, model=model.url) as job:
-        playing = asyncio.create_task(job.play(1, [{"work_s": 4 * PAUSE_S}]))
-        await until(lambda: model.held)
-        async with job.engine.paused("weights", generations="abort"):
-            model.release()
-            await asyncio.sleep(4 * PAUSE_S)
-        [[rollout]] = await playing
-    assert rollout.reward < 3 * PAUSE_S
 
 
 async def test_a_thread_that_ends_in_the_same_pause_as_its_limit_is_replayed(model, tmp_path):
@@ -403,17 +308,3 @@ async def test_blocking_work_does_not_postpone_a_deadline(model, tmp_path):
     async with Job(tmp_path, agent=agent, model=model.url) as job:
         [[rollout]] = await job.play(1, [{}])
     assert rollout.reward == await agent({}) == 1
-
-
-@pytest.mark.parametrize("is_paused", [False, True])
-async def test_a_limit_that_counts_work_beside_a_held_call_is_marked(model, tmp_path, is_paused):
-    model.holds = lambda prompt, _: prompt == "held"
-    agent = timed_agents.blocks_beside_own_call
-    async with Job(tmp_path / "job", agent=agent, model=model.url) as job:
-        playing = asyncio.create_task(job.play(1, [{"folder": str(tmp_path)}]))
-        await until_begun(tmp_path, 1)
-        async with job.engine.paused("weights") if is_paused else contextlib.nullcontext():
-            (tmp_path / "go").touch()
-            await until_begun(tmp_path, 2)
-        [[rollout]] = await playing
-    assert rollout.uncertain_times == is_paused

@@ -109,9 +109,7 @@ async def test_a_pause_gives_a_slow_call_no_extra_time(model, tmp_path, is_forwa
         await asyncio.sleep(0.2)
 
     rollouts = await play(model, tmp_path, pause, is_forwarded=is_forwarded, mode=mode)
-    # A server elsewhere may have been waiting for the model, which the pause was updating.
-    marks = [one.uncertain_times for one in rollouts]
-    assert marks == [is_forwarded and not one.reward for one in rollouts]
+    assert not any(one.doubtful for one in rollouts)
 
 
 @pytest.mark.parametrize(

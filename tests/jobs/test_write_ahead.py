@@ -258,7 +258,7 @@ async def test_a_call_that_was_too_slow_in_an_update_is_so_after_a_crash(
 
 
 @pytest.mark.parametrize("parallel_calls", [False, True])
-async def test_a_threads_limit_that_a_stored_response_meets_is_marked(
+async def test_a_threads_limit_expires_although_the_response_is_stored(
     model, tmp_path, parallel_calls
 ):
     tool = quiesce.Tool(agents.group_judge, parallel_calls=parallel_calls)
@@ -274,7 +274,7 @@ async def test_a_threads_limit_that_a_stored_response_meets_is_marked(
         await asyncio.sleep(1)
         os.kill(worker, signal.SIGKILL)
         [group] = await play
-    assert [one.reward == 0 or one.doubtful for one in group] == [True] * 2
+    assert [one.reward == 0 or (parallel_calls and one.doubtful) for one in group] == [True] * 2
 
 
 def judge_options(model, folder, replicas=1, **params):
@@ -625,9 +625,7 @@ async def test_a_held_failure_stands_even_if_its_late_call_was_left_open(
     assert not model.calls["late", 0]
 
 
-async def test_a_limit_that_counts_a_threads_lost_work_is_marked_if_it_expires(
-    model, tmp_path, monkeypatch
-):
+async def test_a_limit_around_a_threads_work_holds_after_a_crash(model, tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
     tasks = [
         {"name": "late", "limit_s": 15, "go": str(tmp_path / "never")},
@@ -639,7 +637,7 @@ async def test_a_limit_that_counts_a_threads_lost_work_is_marked_if_it_expires(
         folder = crash(tmp_path / "run")
     (tmp_path / "go").touch()
     groups = await continued(folder, model, tasks=tasks, **given)
-    assert [(it.reward, it.uncertain_times) for [it] in groups] == [(0, True), (1, False)]
+    assert [(it.reward, it.doubtful) for [it] in groups] == [(0, False), (1, False)]
 
 
 @pytest.fixture
@@ -651,7 +649,7 @@ def after_slow_reply(model, tmp_path, monkeypatch):
         given = {"agent": agent, "group_size": 1}
         job = job_in(tmp_path / "run", model, **given)
         async with job, playing(job, model, holds=lambda it, _: it == "slow", held=1, tasks=[task]):
-            await until(lambda: task.get("thread") != "calls first" or model.calls["first", 0])
+            await until(lambda: task.get("where") != "calls first" or model.calls["first", 0])
             await asyncio.sleep(reply_s)
             model.holds = lambda it, _: it == "held"
             await until(lambda: ("held", 0) in model.held)
@@ -663,46 +661,18 @@ def after_slow_reply(model, tmp_path, monkeypatch):
     return play
 
 
-@pytest.mark.parametrize(
-    ("thread", "uses", "is_marked"),
-    [
-        ("pool", "clock", True),
-        ("plain", "clock", True),
-        ("calls first", "clock", True),
-        ("short items", "clock", True),
-        ("polls", "clock", True),
-        ("is polled", "clock", True),
-        ("pool", "limit", True),
-        ("pool", "neither", False),
-        ("waits", "clock", False),
-    ],
-)
-async def test_lost_work_of_a_threads_own_thread_is_marked_if_it_may_have_been_timed(
-    after_slow_reply, thread, uses, is_marked
-):
-    agent = "polls_its_calls" if thread == "is polled" else "calls_beside_own_thread"
-    rollout = await after_slow_reply(getattr(timed_agents, agent), thread=thread, uses=uses)
-    assert (rollout.reward, rollout.uncertain_times) == (1, is_marked)
+@pytest.mark.parametrize("where", ["pool", "plain", "calls first"])
+async def test_a_threads_work_beside_a_saved_call_counts_once(after_slow_reply, where):
+    rollout = await after_slow_reply(timed_agents.calls_beside_own_thread, reply_s=4, where=where)
+    assert rollout.result["ticks"] >= 3
+    assert rollout.result["took_s"] >= 4
+    assert not rollout.doubtful
 
 
-@pytest.mark.parametrize(("limit_s", "cancels"), [(2, False), (2, True), (600, True)])
-async def test_a_threads_timer_that_a_replay_has_delayed_is_marked(
-    after_slow_reply, limit_s, cancels
-):
-    agent = timed_agents.calls_beside_timer
-    rollout = await after_slow_reply(agent, reply_s=4, limit_s=limit_s, cancels=cancels)
-    assert (rollout.reward, rollout.uncertain_times) == (1, limit_s == 2)
-
-
-async def test_work_that_was_only_queued_in_a_pool_is_not_lost_work(model, tmp_path, monkeypatch):
-    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
-    tasks = [{"name": "call"}]
-    given = {"agent": timed_agents.queues_calls, "group_size": 1}
-    job = job_in(tmp_path / "run", model, **given)
-    async with job, playing(job, model, holds=lambda it, _: it == "call 1", held=1, tasks=tasks):
-        folder = crash(tmp_path / "run")
-    [[rollout]] = await continued(folder, model, tasks=tasks, **given)
-    assert (rollout.reward, rollout.uncertain_times) == (1, False)
+@pytest.mark.parametrize("limit_s", [2, 600])
+async def test_a_threads_timer_fires_after_a_crash_as_it_did_before(after_slow_reply, limit_s):
+    rollout = await after_slow_reply(timed_agents.calls_beside_timer, reply_s=4, limit_s=limit_s)
+    assert (rollout.reward, rollout.doubtful) == (limit_s == 2, False)
 
 
 async def test_a_crash_during_a_slow_grader_does_not_undo_a_timeout(model, tmp_path, monkeypatch):

@@ -20,9 +20,8 @@ from pathlib import Path
 import anyio.to_thread
 import httpx
 
-from quiesce import checkpointed
+from quiesce import checkpointed, elapsed
 from quiesce.gym import step
-from quiesce.replay.context import current_run
 from tests.jobs.agents import blocking_client, client
 from tests.jobs.drilled_agents import _request
 from tests.jobs.model import wait_until
@@ -203,7 +202,7 @@ DEADLINES = {each.__name__: each for each in _DEADLINES}
 
 
 async def sets_deadline(task):
-    """Score 1 if a program ends before a deadline that quiesce cannot enforce in a pause."""
+    """Score 1 if a program ends before a deadline of its own making."""
     await client.send(_request("go"))
     with contextlib.suppress(TimeoutError):
         return float(await DEADLINES[task["way"]](program(task), task["limit_s"]))
@@ -359,7 +358,7 @@ async def works_beside_call(task):
 
     async def episode():
         wait = await BACKGROUND[task["way"]](program(task))
-        await asyncio.to_thread(wait_until, lambda: count_begun(task["folder"]) >= len(BACKGROUND))
+        await asyncio.to_thread(wait_until, lambda: count_begun(task["folder"]) >= task["programs"])
         began_s = 0 if task["limit_s"] else time.monotonic()
         async with asyncio.timeout(task["limit_s"]):
             Path(task["folder"], f"began {task['way']}").touch()  # noqa: ASYNC240
@@ -367,6 +366,7 @@ async def works_beside_call(task):
             await wait()
         return 1.0 if task["limit_s"] else time.monotonic() - began_s
 
+    await client.send(_request("free"))
     with contextlib.suppress(TimeoutError):
         return await (asyncio.to_thread(asyncio.run, episode()) if task["in_thread"] else episode())
     return 0.0
@@ -444,42 +444,6 @@ async def two_programs(task):
     return second_s - first_s
 
 
-async def _beside(other, task):
-    await asyncio.gather(AWAITED["to_thread"](program(task)), other)
-
-
-async def _two_pieces(task):
-    await AWAITED["to_thread"](program(task, "half"))
-    await AWAITED["to_thread"](program(task, "last"))
-
-
-async def _reads_true_time(run):
-    await client.send(_request("held"))
-    await asyncio.to_thread(run, lambda: int(time.time()))
-
-
-async def _post(url):
-    async with httpx.AsyncClient(timeout=None) as own:
-        await own.post(url, json={})
-
-
-UNTIMED = {
-    "work beside a held call": lambda task: _beside(client.send(_request("held")), task),
-    "two pieces beside work": lambda task: _beside(_two_pieces(task), task),
-    "a thread's clock": lambda _: _reads_true_time(in_thread),
-    "a step's clock": lambda _: _reads_true_time(lambda read: step(read)()),
-    "a judge": lambda task: _post(task["url"] + "/v1/chat/completions"),
-    "its own connection": lambda task: _post(task["url"]),
-}
-
-
-def times_a_step(task):
-    """Use both clocks, but pass only a duration between them."""
-    began_s = time.monotonic()
-    blocking_client.send(_request("held"))
-    return step(timed)(int) < 600 and time.monotonic() - began_s < 600
-
-
 @dataclass
 class Note:
     at_s: float = field(default_factory=time.time)
@@ -491,27 +455,14 @@ BOUND_CLOCKS = {
     "datetime": lambda: Note().date.timestamp(),
     "argument": lambda clock=time.time: clock(),
 }
-PROCESS_STEPS = {
-    "date": step(lambda: int(time.time()), process=True),
-    "duration": step(lambda: timed(int), process=True),
-    "large number": step(lambda: 2e9, process=True),
-}
+PROCESS_STEPS = {"date": step(lambda: time.time(), process=True)}
 
 
 def compares_clocks(task, clock=time.monotonic):
     blocking_client.send(_request("held"))
     library = {"__name__": "cache", "__file__": "/site-packages/cache.py", "clock": clock}
-    assert time.monotonic() <= clock() <= time.monotonic() < eval("clock()", library) - LIMIT_S / 2
+    assert time.monotonic() <= clock() <= eval("clock()", library) <= time.monotonic()
     return time.time() <= (BOUND_CLOCKS | PROCESS_STEPS)[task["way"]]() + 1e-5 <= time.time() + 1e-4
-
-
-async def untimed(task):
-    """Do something whose time a pause obscures, and measure or limit it if the task says so."""
-    await client.send(_request("go"))
-    began_s = time.time() if task["reads"] else 0
-    async with asyncio.timeout(task["limit_s"]):
-        await UNTIMED[task["way"]](task)
-    return time.time() - began_s if task["reads"] else 0
 
 
 def converse(task):
@@ -539,79 +490,20 @@ CALLERS = {
 
 
 async def caller(task):
-    """Return how much of the true time each of the rollout's clocks has left out."""
-    timers_s = current_run().time
-    began = true_s(), time.time(), timers_s()
+    """Return how much of the true time the rollout's time limits have left out."""
+    began_s = true_s() - elapsed()
     stop = [] if task["way"] == "heartbeat" else [True]
     heartbeat = asyncio.create_task(asyncio.to_thread(beat, stop))
-    in_thread_s = await asyncio.to_thread(timed, CALLERS[task["way"]], task)
+    await asyncio.to_thread(CALLERS[task["way"]], task)
     stop.append(True)
     await heartbeat
-    took_s = true_s() - began[0]
     return {
-        "thread": took_s - in_thread_s,
-        "loop": took_s - (time.time() - began[1]),
-        "timers": took_s - (timers_s() - began[2]),
+        "left_out_s": true_s() - elapsed() - began_s,
         "is_true": true_s(time.CLOCK_REALTIME) - 1e-6 <= time.time(),
     }
 
 
 LONG_LIMIT_S = 8.0
-
-
-def gives_up():
-    with contextlib.suppress(TimeoutError):
-        ThreadPoolExecutor().submit(blocking_client.send, _request("held")).result(LONG_LIMIT_S)
-
-
-async def passes_deadline():
-    await client.send(_request("held"))
-    with ProcessPoolExecutor(1, get_context("fork")) as pool:
-        await asyncio.get_running_loop().run_in_executor(pool, int, time.time() + 1)
-
-
-@dataclass
-class Search:
-    deadline: float
-
-
-def ignore(*_):
-    pass
-
-
-def in_process(context, *arguments):
-    process = context.Process(target=ignore, args=arguments)
-    process.start()
-    process.join()
-
-
-def finish(pool):
-    pool.close()  # A process that has only just been forked may miss the signal of `terminate`.
-    pool.join()
-
-
-HANDOVERS = {
-    "map": lambda pool, at: pool.map(ignore, [at] * 2),
-    "partial": lambda pool, at: pool.map(partial(ignore, at), "ab"),
-    "starmap": lambda pool, at: pool.starmap(ignore, [("a", at)] * 4000),
-    "imap": lambda pool, at: list(pool.imap(ignore, (at for _ in "ab"))),
-    "object": lambda pool, at: list(pool.imap_unordered(ignore, [("a", Search(at))], 2)),
-    "apply": lambda pool, at: pool.apply(ignore, [at]),
-    "initargs": lambda _, at: finish(get_context("fork").Pool(1, ignore, [at])),
-    "process": lambda _, at: in_process(get_context("fork"), at),
-    "queue": lambda _, at: get_context("fork").Queue().put(at),
-    "pipe": lambda _, at: (ends := get_context("fork").Pipe())[0].send(at) or ends[1].recv(),
-}
-
-
-async def hands_over(task):
-    """After a model call, pass a deadline or just a duration to another process."""
-    await client.send(_request("held"))
-    now = {"date": time.time(), "monotonic": time.monotonic(), "duration": 0}[task["value"]]
-    pool = get_context("fork").Pool(1)
-    HANDOVERS[task["way"]](pool, now + 1)
-    finish(pool)
-    return 1.0
 
 
 def with_client_limit():
@@ -634,8 +526,6 @@ LIMITED = {
     "asyncio": lambda: asyncio.wait_for(client.send(_request("held")), LONG_LIMIT_S),
     "client": lambda: client.send(with_client_limit()),
     "blocking client": lambda: asyncio.to_thread(blocking_client.send, with_client_limit()),
-    "thread": lambda: asyncio.to_thread(gives_up),
-    "process": passes_deadline,
 }
 
 
@@ -672,33 +562,28 @@ def clock_reading(task):
 
 
 def _times_call_in_thread():
-    in_thread(timed, blocking_client.send, _request("go"))
+    took_s = []
+    in_thread(lambda: took_s.append(timed(blocking_client.send, _request("thread"))))
+    return took_s[0]
 
 
 async def _times_call_in_loop():
     began_s = asyncio.get_running_loop().time()
-    await _ask_in_own_loop("go")
+    await asyncio.wait_for(_ask_in_own_loop("loop"), 3600)
     return asyncio.get_running_loop().time() - began_s
 
 
-def _times_cpu_of_step():
-    began_s = time.process_time()
-    step(sum)([1, 2])
-    return time.process_time() - began_s
-
-
-UNRECORDED_CLOCKS = {
+THREAD_CLOCKS = {
+    "job": lambda: timed(blocking_client.send, _request("job")),
     "thread": _times_call_in_thread,
     "loop": lambda: asyncio.run(_times_call_in_loop()),
-    "cpu": _times_cpu_of_step,
-    "none": lambda: asyncio.run(asyncio.wait_for(_ask_in_own_loop("go"), 3600)),
 }
 
 
-def reads_unrecorded_clock(task):
-    UNRECORDED_CLOCKS[task["way"]]()
+def times_call_in_thread(task):
+    took_s = THREAD_CLOCKS[task["way"]]()
     blocking_client.send(_request(f"held {task}"))
-    return 1.0
+    return took_s
 
 
 def calls_in_pause(task):
@@ -802,78 +687,38 @@ async def calls_beside_thread(task):
     return 1.0
 
 
-def queues_calls(task):
-    """Time three calls in a pool of one thread. The first ends after two seconds."""
-
-    def call(number):
-        time.sleep(2 * (number == 0))
-        blocking_client.send(_request(f"{task['name']} {number}"))
-
-    began_s = time.time()
-    with ThreadPoolExecutor(1) as pool:
-        list(pool.map(call, range(3)))
-    return float(time.time() > began_s)
-
-
 def calls_beside_own_thread(task):
-    """Call the model while a thread works or waits, and then read the clock or reach a limit."""
-    kind, began, ended = task["thread"], threading.Event(), threading.Event()
+    """Return how long a call took, and how many half seconds a thread has worked beside it."""
+    began, ended, ticks = threading.Event(), threading.Event(), []
 
     def work():
-        if kind == "calls first":
+        if task["where"] == "calls first":
             blocking_client.send(_request("first"))
-        began.wait()
-        if kind == "waits":
-            ended.wait()
+        began.set()
         while not ended.is_set():
-            (time.sleep if kind == "polls" else partial(select.select, [], [], []))(0.5)
-        if kind == "polls":
-            time.sleep(1)
+            ticks.append(select.select([], [], [], 0.5))
 
     with ThreadPoolExecutor(1) as pool:
-        thread = threading.Thread(target=work, daemon=True)
-        if kind == "short items":
-            for _ in range(1000):
-                pool.submit(ended.wait, 0.1)
-        elif kind in ("pool", "calls first"):
-            pool.submit(work)
-        else:
-            thread.start()
-        began.set()
+        (_start_daemon if task["where"] == "plain" else pool.submit)(work)
+        began.wait()
         try:
-            blocking_client.send(_request("slow"))
+            result = {"took_s": timed(blocking_client.send, _request("slow")), "ticks": len(ticks)}
             blocking_client.send(_request("held"))
-            (ended.wait if task["uses"] == "limit" else time.sleep)(1)
-            blocking_client.send(_request("last"))
         finally:
             ended.set()
-        if kind in ("polls", "waits"):
-            thread.join()
-    return float(task["uses"] != "clock" or time.time() > 0)
-
-
-def polls_its_calls(task):
-    """Time the calls of another thread, and poll for their end."""
-    began_s = time.time()
-    with ThreadPoolExecutor(1) as pool:
-        calls = [pool.submit(blocking_client.send, _request(name)) for name in ("slow", "held")]
-        calls += [pool.submit(time.sleep, 1), pool.submit(blocking_client.send, _request("last"))]
-        while not calls[-1].done():
-            time.sleep(0.05)
-    return float(time.time() > began_s)
+    return result
 
 
 def calls_beside_timer(task):
-    """Make two calls while a timer runs, which may be cancelled, and read no clock."""
-    timer = threading.Timer(task["limit_s"], int)
-    timer.daemon = True
+    """Return whether a timer has fired during a call."""
+    has_fired = threading.Event()
+    timer = threading.Timer(task["limit_s"], has_fired.set)
     timer.start()
-    for name in ("slow", "held"):
-        blocking_client.send(_request(name))
-    if task["cancels"]:
-        timer.cancel()
-        timer.join()
-    return 1.0
+    blocking_client.send(_request("slow"))
+    reward = float(has_fired.is_set())
+    timer.cancel()
+    blocking_client.send(_request("held"))
+    return reward
 
 
 def _counted_work(path):
@@ -923,20 +768,3 @@ async def sets_deadline_before_blocking_work(_):
     loop.call_at(deadline_s, is_due.set)
     await asyncio.sleep(0.5)
     return float(is_due.is_set())
-
-
-async def blocks_beside_own_call(task):
-    """Once the test says so, begin a call, and block for half of the time that it gets."""
-    loop, folder = asyncio.get_running_loop(), Path(task["folder"])
-    os.mkdir(folder / "began waiting")
-    while not os.access(folder / "go", os.F_OK):  # noqa: ASYNC110  A pause would hold any event.
-        await asyncio.sleep(0)
-    call = asyncio.create_task(client.send(_request("held")))
-    for _ in range(20):
-        await asyncio.sleep(0)
-    deadline_s = loop.time() + 2
-    time.sleep(1)  # noqa: ASYNC251
-    loop.call_at(deadline_s, call.cancel)
-    os.mkdir(folder / "began")
-    await asyncio.wait([call])
-    return 0.0

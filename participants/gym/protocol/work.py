@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 
 # On a call, it requests a report. On a response, it is the report: the seconds worked, and the
-# longest stretch of them in which the response was silent. A third number, if any, is the time that
-# the server has left out without knowing whether the work went on. If that is negative, the server
-# has counted as much without knowing it.
+# longest stretch of them in which the response was silent.
+# A stored report of 0.4.0 may have a third number.
 HEADER = "x-quiesce-work"
 # In a tool's recorded response: the report for the call that made it. It is stored, and not sent.
 RECORDED = "x-quiesce-recorded-work"
@@ -15,19 +14,18 @@ RECORDED = "x-quiesce-recorded-work"
 READS_TRAILER = "x-quiesce-reads-work-trailer"
 # Of policy and terminal servers, and a job's tools: GET reports on the call whose id is in HEADER.
 ROUTE = "/x-quiesce/work"
-_REPORT = re.compile(r"(\d{1,12}\.\d+) (\d{1,12}\.\d+)(?: (-?\d{1,12}\.\d+))?")
+_REPORT = re.compile(r"(\d{1,12}\.\d+) (\d{1,12}\.\d+)(?: -?\d{1,12}\.\d+)?")
 _TRAILER = f"\n\n: {HEADER} ".encode()
 _TRAILER_BYTES = 100
 
 
-def encode(worked_s: float, silent_s: float, untimed_s: float = 0.0) -> str:
-    report = f"{max(0.0, worked_s):.7f} {max(0.0, silent_s):.7f}"
-    return f"{report} {untimed_s:.7f}" if untimed_s else report
+def encode(worked_s: float, silent_s: float) -> str:
+    return f"{max(0.0, worked_s):.7f} {max(0.0, silent_s):.7f}"
 
 
-def decode(report: str) -> tuple[float, float, float] | None:
+def decode(report: str) -> tuple[float, float] | None:
     found = _REPORT.fullmatch(report)
-    return (float(found[1]), float(found[2]), float(found[3] or 0)) if found else None
+    return (float(found[1]), float(found[2])) if found else None
 
 
 def trailer(report: str) -> bytes:

@@ -28,7 +28,7 @@ from quiesce.jobs.launching.servers import ServerContext, ServerSpec, placeholde
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol import work as work_reports
 from quiesce.participants.gym.protocol.placement import service_of
-from quiesce.replay.clock_and_random import ClockAndRandom
+from quiesce.replay.clock_and_random import Randomness
 from quiesce.servers.agent.calls import OutgoingCalls
 from quiesce.servers.agent.partners import PartnerRun
 from quiesce.servers.agent.runs import LoopRun
@@ -277,14 +277,14 @@ def _replace_seeds() -> dict[str, str]:
     Ids still come from the own seed, or a rollout would find what an earlier one has named.
     """
     replacements: dict[str, str] = {}
-    original = ClockAndRandom.seed
+    original = Randomness.seed
 
-    def seed(self: ClockAndRandom, seed: str) -> None:
+    def seed(self: Randomness, seed: str) -> None:
         original(self, replacements.get(seed) or seed)
         if replacements.get(seed) and self.new_ids is None:
             self.new_ids = Random(f"{seed}:{self.name}")
 
-    ClockAndRandom.seed = seed  # type: ignore[method-assign]
+    Randomness.seed = seed  # type: ignore[method-assign]
     return replacements
 
 
@@ -301,7 +301,7 @@ class _AgentServer(AgentServerCore):
     def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
         _RUN.set(run)  # This is the task that calls the agent.
         self._seeds[run.journal.seed] = self._servers.play_of(run.rollout_id).seed
-        if sources := run.scheduler.current_clock_and_random():
+        if sources := run.scheduler.current_sources():
             sources.seed(run.journal.seed)
         if isinstance(run, PartnerRun):
             return super()._new_transport(run, router)

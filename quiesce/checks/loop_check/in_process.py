@@ -219,11 +219,8 @@ class DeterministicClock(RunClock):
     def shown_ns(self) -> int:
         return 0
 
-    def follow_main(self) -> None:
-        """Do nothing, because `stamp` continues from the loop's last reading."""
-
-    def stamp(self, timer: Timer | None, _: int) -> tuple[int, int, int]:
-        """Return times one fixed step after that reading, or the timer's deadline if later."""
+    def stamp(self, timer: Timer | None) -> tuple[int, int, int]:
+        """Return times one fixed step after the last event, or the timer's deadline if later."""
         at_us = self.main.last_ns // 1000 + STEP_US
         if timer is not None:
             at_us = max(at_us, int(timer.when() * 1e6))

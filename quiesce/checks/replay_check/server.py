@@ -313,6 +313,7 @@ class ReplayServer(AgentServerCore):
         self._run = ReplayRun(
             request, plan, self.gate, self._rollouts.mark_dirty, sources=self._settings.sources
         )
+        self._run.scheduler.catch_up.keep_date()
         self._run.set_history(self._history)
         return self._run
 

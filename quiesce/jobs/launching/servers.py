@@ -194,14 +194,6 @@ def server_at(url: httpx.URL) -> str:
     return "/".join(url.host.rsplit(_REPLICA, 1))
 
 
-def _with_clock(agent: Agent, options: Mapping[str, Any], clock: ClockKind) -> Mapping[str, Any]:
-    """Add the job's clock to the options of its agent server. Programs always have the real one."""
-    check_choice("clock", clock, ClockKind)
-    if "clock" in options:
-        raise ValueError("Pass clock to the job itself, and not in agent_options.")
-    return options if isinstance(agent, CommandAgent) else {**options, "clock": clock}
-
-
 def _with_turns(
     agent: Agent, options: Mapping[str, Any], max_turns: int | None, trained_models: Sequence[str]
 ) -> Mapping[str, Any]:
@@ -255,7 +247,7 @@ def server_specs(
     check_keys("policy_options", policy_options, "PolicyServer")
     agent_server = "ProgramServer" if isinstance(agent, CommandAgent) else "AgentServer"
     check_keys("agent_options", agent_options, agent_server, "call_retries")
-    agent_options = _with_clock(agent, agent_options, clock)
+    check_choice("clock", clock, ClockKind)
     if trained_models:
         policy_options = {**policy_options, "trained_models": trained_models}
     agent_options = _with_turns(agent, agent_options, max_turns, trained_models)

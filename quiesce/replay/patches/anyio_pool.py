@@ -38,26 +38,16 @@ def _submit(real: Any) -> Any:
 class _Result(asyncio.Future[Any]):
     """Gets the outcome of a thread's future when the run receives it."""
 
-    _is_awaited = False
-
     def __init__(self, run: Any, inner: asyncio.Future[Any]) -> None:
         super().__init__()
         self._run = run
         self._watch = getattr(SCOPE.get(), "watch", None)
         handle = asyncio.Handle(self._copy, (inner,), run.loop, copy_context())
         task = asyncio.current_task()
-        # An abandoned thread must not move its task's clock.
-        inner.add_done_callback(
-            lambda _: run.wake_up(task, handle, is_timed=self._is_awaited), context=Context()
-        )
-
-    def add_done_callback(self, callback: Any, /, **options: Any) -> None:
-        self._is_awaited = True
-        super().add_done_callback(callback, **options)
+        inner.add_done_callback(lambda _: run.wake_up(task, handle), context=Context())
 
     def remove_done_callback(self, callback: Any, /) -> int:
         """End a wait. Once the run is cancelled or overdue, anyio may begin no other."""
-        self._is_awaited = False
         removed = super().remove_done_callback(callback)
         limit = self._watch and self._watch.limit
         if self._run.cancelled or (limit and limit.expired()):

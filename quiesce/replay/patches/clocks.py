@@ -1,4 +1,6 @@
-"""Patches the standard clock and random functions to use those of the calling run.
+"""Patches the standard clock and random functions to use those of the calling run or session.
+
+A live run reads the true time, and one that catches up reads that time less its lag.
 
 `datetime` is patched in place, because its classes must keep their identity for all code.
 """
@@ -16,7 +18,6 @@ import importlib
 import logging
 import os
 import random
-import resource
 import sys
 import tempfile
 import threading
@@ -28,21 +29,20 @@ from contextvars import Context
 from functools import partial
 from typing import Any
 
-from quiesce.replay.clock_and_random import ClockAndRandom
+from quiesce.replay.clock_and_random import ClockAndRandom, Randomness
 from quiesce.replay.context import (
     CURRENT,
-    FORKED_STEP_OF,
     SESSION,
     STEP_CALL,
     STEP_GENERATORS,
-    STEP_OF,
     THIS_THREAD,
     environment_call,
 )
 from quiesce.replay.patches.late_imports import PatchingFinder
 from quiesce.replay.patches.replacing import Wrap, replace
 from quiesce.replay.seeding import Library
-from quiesce.replay.thread_clock import is_users
+from quiesce.replay.thread_clock import Source
+from quiesce.replay.user_code import is_users
 from quiesce.storage.journal.seeds import SeedFormat, format_of
 
 US = 1_000_000
@@ -71,19 +71,21 @@ _NUMPY_FUNCTIONS: dict[str, Callable[..., Any]] = {
 }
 MIN_ALPHABET = 16  # hexadecimal digits, which no dice and few card games have
 MAX_SEED_BITS = 64
+_real_time_ns = time.time_ns
+_REAL_NS = {"monotonic": time.monotonic_ns, "perf_counter": time.perf_counter_ns}
 _lock = threading.Lock()
 _collecting: set[int] = set()  # threads in which the garbage collector is running
 
 
-def current_sources() -> ClockAndRandom | None:
-    """Return the caller's replayable clock and randomness, or None if it gets the real ones.
+def current_sources() -> Randomness | None:
+    """Return the caller's replayable randomness, or None if it gets the real one.
 
-    They exist in an agent loop's run, and while a tool server handles a request that it records.
+    That exists in an agent loop's run, and while a tool server handles a request that it records.
     """
     owner = CURRENT.get() or SESSION.get()
     if owner is None or (_collecting and threading.get_ident() in _collecting):
         return None
-    sources: ClockAndRandom | None = owner.current_clock_and_random()
+    sources: Randomness | None = owner.current_sources()
     return sources
 
 
@@ -115,12 +117,12 @@ def install_clocks() -> None:
     """Patch the clocks. Call this before importing an agent, which may bind them as defaults."""
     with _lock:
         if not hasattr(time.time, "of_a_run"):
-            # The event loop's timers and log timestamps keep the real time.
+            # The server's timers and log timestamps keep the real time.
             real = types.SimpleNamespace(**vars(time))
             real.monotonic = _loop_clock(time.monotonic)
             asyncio.base_events.time = logging.time = real  # type: ignore[attr-defined]
             _patch_datetime()
-            replace(*_calendar_patches(), *_cpu_patches())
+            replace(*_calendar_patches())
             # A library binds these for a cache or a rate limiter, which all rollouts may share.
             replace(*_monotonic_patches(spares_libraries=True), mark="at_import")
 
@@ -154,25 +156,19 @@ _NUMPY_FINDER = PatchingFinder({"numpy": None, "numpy.random": _patch_numpy})
 
 
 def _monotonic_patches(*, spares_libraries: bool) -> Iterator[tuple[Any, str, Wrap]]:
-    clock = partial(_clock, is_wall=False, spares_libraries=spares_libraries)
-    for name in ("monotonic", "perf_counter"):
+    for name, real_ns in _REAL_NS.items():
+        clock = partial(_clock, real_ns=real_ns, is_wall=False, spares_libraries=spares_libraries)
         yield time, name, partial(clock, is_ns=False)
         yield time, f"{name}_ns", partial(clock, is_ns=True)
 
 
 def _calendar_patches() -> Iterator[tuple[Any, str, Wrap]]:
-    yield time, "time", partial(_clock, is_wall=True, is_ns=False)
-    yield time, "time_ns", partial(_clock, is_wall=True, is_ns=True)
+    clock = partial(_clock, real_ns=_real_time_ns, is_wall=True, spares_libraries=False)
+    yield time, "time", partial(clock, is_ns=False)
+    yield time, "time_ns", partial(clock, is_ns=True)
     for name in ("gmtime", "localtime", "ctime"):
         yield time, name, _default_to_now
     yield time, "strftime", _strftime
-
-
-def _cpu_patches() -> Iterator[tuple[Any, str, Wrap]]:
-    for name in ("process_time", "process_time_ns", "thread_time", "thread_time_ns"):
-        yield time, name, _cpu_clock
-    yield os, "times", _cpu_clock
-    yield resource, "getrusage", _cpu_clock
 
 
 def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
@@ -181,32 +177,38 @@ def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
     yield random.Random, "seed", _seed
     yield os, "urandom", _urandom
     yield random, "_urandom", _urandom  # used by SystemRandom and secrets
-    yield uuid, "uuid1", _patch_with(_uuid1)
+    yield uuid, "uuid1", _patch_uuid(_uuid1)
     if sys.version_info >= (3, 14):  # These continue from the process's last id, whoever drew it.
-        yield uuid, "uuid6", _patch_with(_uuid6)
-        yield uuid, "uuid7", _patch_with(_uuid7)
+        yield uuid, "uuid6", _patch_uuid(_uuid6)
+        yield uuid, "uuid7", _patch_uuid(_uuid7)
     yield asyncio.tasks, "as_completed", _as_completed
     yield asyncio, "as_completed", _as_completed
 
 
 def _patch_with(inside: Callable[..., Any]) -> Wrap:
-    """Return a patch that calls `inside` within a run, and the real function elsewhere.
-
-    `inside` receives the run's `ClockAndRandom` as its first argument.
-    """
+    """Return a patch that calls `inside` with the caller's time, unless that is the true one."""
 
     def wrap(real: Any) -> Any:
-        """Return the replacement for `real`, which calls `inside` within a run."""
-
         def function(*args: Any, **kwargs: Any) -> Any:
-            """Call `inside` with the run's clock and randomness, or `real` outside a run."""
-            sources = current_sources()
-            if sources is None and inside is not _uuid1:
-                sources = _call_with_clock(sys._getframe(1))
-            if sources is not None:
-                return inside(sources, *args, **kwargs)
-            _note_true_time()
-            return real(*args, **kwargs)
+            at_ns = _shown_ns(_real_time_ns, sys._getframe(1), is_wall=True)
+            return (
+                real(*args, **kwargs) if at_ns is None else inside(at_ns // 1000, *args, **kwargs)
+            )
+
+        return function
+
+    return wrap
+
+
+def _patch_uuid(inside: Callable[..., Any]) -> Wrap:
+    """Return a patch that calls `inside` with the randomness and time of a run or a session."""
+
+    def wrap(real: Any) -> Any:
+        def function(*args: Any, **kwargs: Any) -> Any:
+            if (sources := current_sources()) is None:
+                return real(*args, **kwargs)
+            at_ns = _shown_ns(_real_time_ns, sys._getframe(1), is_wall=True) or _real_time_ns()
+            return inside(sources, at_ns // 1000, *args, **kwargs)
 
         return function
 
@@ -216,78 +218,56 @@ def _patch_with(inside: Callable[..., Any]) -> Wrap:
 # -- clocks ----------------------------------------------------------------------------------------
 
 
-def _clock(real: Any, *, is_wall: bool, is_ns: bool, spares_libraries: bool = False) -> Any:
+def _clock(
+    real: Any, *, real_ns: Source, is_wall: bool, is_ns: bool, spares_libraries: bool
+) -> Any:
     real = real.__wrapped__ if hasattr(real, "at_import") else real
 
     def read() -> Any:
-        sources = current_sources()
-        if sources is None and STEP_OF.get():
-            sources = _call_with_clock(sys._getframe(1))
-        if sources is None:
-            if THIS_THREAD.job or STEP_OF.get() or FORKED_STEP_OF.get():
-                _note_true_time()
+        run = CURRENT.get()
+        if run is not None and not run.catch_up.is_active:  # This is the usual case.
             return real()
         reader = sys._getframe(1)
         if spares_libraries and not is_users(reader):
             return real()
-        at_ns = sources.clock.read_wall_ns(reader) if is_wall else sources.clock.read_ns(reader)
+        if (at_ns := _shown_ns(real_ns, reader, is_wall=is_wall)) is None:
+            return real()
         return at_ns if is_ns else at_ns / NS
 
     return read
 
 
-def _cpu_clock(real: Any) -> Any:
-    """Mark a run whose own code reads this clock, once it has skipped the work of a step."""
-
-    def read(*args: Any) -> Any:
-        run = CURRENT.get()
-        if run is not None and run.has_skipped_step and is_users(sys._getframe(1)):
-            run.clock.is_uncertain = True
-        return real(*args)
-
-    return read
+def _shown_ns(real_ns: Source, reader: types.FrameType, *, is_wall: bool) -> int | None:
+    """Return the time that this code reads, or None if that is the true time."""
+    owner = CURRENT.get()
+    if owner is None and SESSION.get() is not None:
+        if not isinstance(sources := current_sources(), ClockAndRandom):
+            return None
+        return sources.clock.read_wall_ns(reader) if is_wall else sources.clock.read_ns(reader)
+    if owner is None and (call := environment_call()) is not None and is_users(reader):
+        call.has_read_clock |= call.is_executing
+        owner = call.run
+    elif owner is None and STEP_CALL.get() is None:
+        owner = THIS_THREAD.job  # A plain thread has no context of its run.
+    catch_up = None if owner is None else owner.catch_up
+    if catch_up is None or not catch_up.is_active or threading.get_ident() in _collecting:
+        return None
+    catch_up.note_reading(reader)
+    lag_ns: int = catch_up.wall_lag_ns if is_wall else catch_up.lag_ns
+    return real_ns() - lag_ns if lag_ns else None
 
 
 def _loop_clock(real: Callable[[], float]) -> Callable[[], float]:
-    """Note who gets the true time from `loop.time()` of a thread's own event loop."""
+    """Let a thread's own event loop lag like that thread, whichever task reads its time."""
 
     def read() -> float:
-        if (job := THIS_THREAD.job) is not None:
-            _note_true_time_in(job, sys._getframe(2))
-        return real()
+        job = THIS_THREAD.job
+        if job is None or not job.catch_up.is_active:
+            return real()
+        job.catch_up.note_reading(sys._getframe(2))
+        return real() - float(job.catch_up.lag_ns / NS)
 
     return read
-
-
-def _call_with_clock(reader: types.FrameType) -> Any:
-    """Return the checkpointed call whose clock this code reads. Libraries get the true time."""
-    call = STEP_CALL.get()
-    return call if call is not None and call.clock is not None and is_users(reader) else None
-
-
-def _note_true_time() -> None:
-    """Note that the caller of a patched function gets the true time, if it works for a run."""
-    run = STEP_OF.get() or FORKED_STEP_OF.get()
-    job = THIS_THREAD.job
-    if not (run or job) or not (reader := sys._getframe(1).f_back):
-        return
-    if run:
-        run.readings.by_step = run.readings.by_step or is_users(reader)
-    else:
-        _note_true_time_in(job, reader)
-
-
-def _note_true_time_in(job: Any, reader: types.FrameType) -> None:
-    readings = job.time.clock.count
-    if not (readings.has_true_time and readings.by_user) and is_users(reader):
-        readings.has_true_time = True
-        # The time of a call is on the run's clock, so measuring it mixes the two.
-        readings.by_user |= job.subtask.has_called
-
-
-def _wall_us(sources: ClockAndRandom) -> int:
-    """Read the wall clock for the caller of a function that `_patch_with` has replaced."""
-    return sources.clock.read_wall_ns(sys._getframe(3)) // 1000
 
 
 def _default_to_now(real: Any) -> Any:
@@ -321,20 +301,20 @@ def _unbound(method: Any) -> Any:
     return lambda cls, *args, **kwargs: method.__get__(None, cls)(*args, **kwargs)
 
 
-def _now(sources: ClockAndRandom, cls: Any, tz: Any = None) -> Any:
+def _now(wall_us: int, cls: Any, tz: Any = None) -> Any:
     """Implement `datetime.now` on the run's clock."""
-    return cls.fromtimestamp(_wall_us(sources) / US, tz)
+    return cls.fromtimestamp(wall_us / US, tz)
 
 
-def _utcnow(sources: ClockAndRandom, cls: Any) -> Any:
+def _utcnow(wall_us: int, cls: Any) -> Any:
     """Implement `datetime.utcnow` on the run's clock."""
-    now = datetime.datetime.fromtimestamp(_wall_us(sources) / US, datetime.UTC)
+    now = datetime.datetime.fromtimestamp(wall_us / US, datetime.UTC)
     return cls.combine(now.date(), now.time())
 
 
-def _today(sources: ClockAndRandom, cls: Any) -> Any:
+def _today(wall_us: int, cls: Any) -> Any:
     """Implement `date.today` on the run's clock."""
-    return cls.fromtimestamp(_wall_us(sources) / US)
+    return cls.fromtimestamp(wall_us / US)
 
 
 def _as_completed(real: Any) -> Any:
@@ -352,7 +332,7 @@ def _as_completed(real: Any) -> Any:
 # -- randomness ------------------------------------------------------------------------------------
 
 
-def _entropy_sources() -> ClockAndRandom | None:
+def _entropy_sources() -> Randomness | None:
     """Return `current_sources`, but None in forked processes, which would all draw the same."""
     sources = current_sources()
     if sources is None or not sources.seeded.is_in_child_process:
@@ -360,10 +340,10 @@ def _entropy_sources() -> ClockAndRandom | None:
     return sources if sources.seeded.is_single_stream else None
 
 
-def _sources_of_step() -> ClockAndRandom | None:
+def _sources_of_step() -> Randomness | None:
     """Return what the calling step's generators draw from. Its ids are always the real ones."""
     call = STEP_CALL.get()
-    sources: ClockAndRandom | None = call and call.random
+    sources: Randomness | None = call and call.random
     if sources is None or sources.seeded.is_in_child_process:
         return None
     return None if threading.get_ident() in _collecting else sources
@@ -416,7 +396,7 @@ def _global_function(library: Library, name: str, real: Any) -> Any:
             return value
         return use_shared(sources, args, kwargs)
 
-    def use_shared(sources: ClockAndRandom | None, args: Any, kwargs: Any) -> Any:
+    def use_shared(sources: Randomness | None, args: Any, kwargs: Any) -> Any:
         def call(generator: Any) -> Any:
             if generator is None:
                 own = sources or _sources_of_step()
@@ -492,14 +472,14 @@ def _seed(real: Any) -> Any:
 
 
 def _uuid1(
-    sources: ClockAndRandom, node: int | None = None, clock_seq: int | None = None
+    sources: Randomness, wall_us: int, node: int | None = None, clock_seq: int | None = None
 ) -> uuid.UUID:
     """Implement `uuid.uuid1` with the run's clock and randomness."""
     if clock_seq is None:
         clock_seq = sources.random.getrandbits(14)
     if node is None:  # random, because the replay may run on another machine
         node = sources.random.getrandbits(48) | (1 << 40)
-    stamp = (_wall_us(sources) + UUID_EPOCH_US) * 10
+    stamp = (wall_us + UUID_EPOCH_US) * 10
     fields = (
         stamp & 0xFFFFFFFF, (stamp >> 32) & 0xFFFF, (stamp >> 48) & 0x0FFF,
         (clock_seq >> 8) & 0x3F, clock_seq & 0xFF, node,
@@ -508,15 +488,15 @@ def _uuid1(
 
 
 def _uuid6(
-    sources: ClockAndRandom, node: int | None = None, clock_seq: int | None = None
+    sources: Randomness, wall_us: int, node: int | None = None, clock_seq: int | None = None
 ) -> uuid.UUID:
-    first = _uuid1(sources, node, clock_seq)
+    first = _uuid1(sources, wall_us, node, clock_seq)
     return _time_ordered_uuid(first.time, first.bytes[8:], version=6)
 
 
-def _uuid7(sources: ClockAndRandom) -> uuid.UUID:
+def _uuid7(_: Randomness, wall_us: int) -> uuid.UUID:
     """Order the ids of one millisecond by its fraction, in place of a counter (RFC 9562, 6.2)."""
-    return _time_ordered_uuid((_wall_us(sources) << 12) // 1000, os.urandom(8), version=7)
+    return _time_ordered_uuid((wall_us << 12) // 1000, os.urandom(8), version=7)
 
 
 def _time_ordered_uuid(stamp: int, tail: bytes, version: int) -> uuid.UUID:

@@ -1,7 +1,6 @@
 """Gives a run's httpx responses the `elapsed` and `iter_raw` of those that come from a socket.
 
-They arrive already read, so httpx would refuse both. Streaming them instead would add a read of the
-run's clock to each call, which saved journals lack.
+They arrive already read, so httpx would refuse both.
 """
 
 from __future__ import annotations
@@ -41,13 +40,11 @@ def _on_response(real: Any) -> Any:
 
 
 def _complete(response: Any) -> None:
-    run = current_run()
-    if run is None or not response.is_closed:
+    if current_run() is None or not response.is_closed:
         return
     response._quiesce_is_unread = True
     if getattr(response.stream, "elapsed", None) is None:  # httpx2 sets it there.
-        sources = run.current_clock_and_random()
-        now_s = sources.clock.known_ns() / 1e9 if sources else time.perf_counter()
+        now_s = time.perf_counter()
         elapsed_s = now_s - getattr(response.stream, "_start", now_s)
         response.elapsed = datetime.timedelta(seconds=max(elapsed_s, 1e-6))
 

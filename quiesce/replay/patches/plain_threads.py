@@ -17,18 +17,17 @@ import weakref
 from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextvars import Context
-from multiprocessing.connection import Connection
 from multiprocessing.pool import Pool, ThreadPool
 from multiprocessing.process import BaseProcess
-from multiprocessing.queues import JoinableQueue, Queue, SimpleQueue
 from types import SimpleNamespace
 from typing import Any
 
 import httpx
 
-from quiesce.replay import call_inputs, callers, executing, subtasks
+from quiesce.replay import callers, executing, subtasks
 from quiesce.replay.callers import HELPER, STEP, Caller, Helper, QueueUsers
 from quiesce.replay.context import CURRENT, SCOPE, SUBTASK, THIS_THREAD
+from quiesce.replay.own_work import waiting
 from quiesce.replay.patches.attribution import acting_run, is_in_step
 from quiesce.replay.patches.replacing import replace
 from quiesce.replay.patches.thread_loops import follow_callbacks
@@ -61,12 +60,7 @@ def install() -> None:
         replace((semaphore, "__init__", _note_signal))
     replace((Pool, "apply_async", _apply_async), (Pool, "_guarded_task_generation", _pool_tasks))
     replace((ProcessPoolExecutor, "submit", _submit), (subprocess.Popen, "__init__", _popen))
-    replace(
-        (BaseProcess, "start", _start_process),
-        (Connection, "send", _send),
-        *((kind, "put", _send) for kind in (Queue, JoinableQueue, SimpleQueue)),
-        mark="passes_to_process",
-    )
+    replace((BaseProcess, "start", _start_process), mark="counts_as_work")
     os.register_at_fork(before=callers.note_use_of_process)
 
 
@@ -100,6 +94,8 @@ def _run_as(helper: Helper, work: Callable[..., Any], /, *args: Any, **kwargs: A
     before = HELPER.set(helper)
     job_before = THIS_THREAD.job
     THIS_THREAD.job = helper.job
+    if helper.job is not None:
+        helper.job.note_thread()
     subtask_before = SUBTASK.set(helper.subtask)
     try:
         return work(*args, **kwargs)
@@ -296,16 +292,14 @@ def _get(real: Any) -> Any:
         if is_watched:
             subtasks.note_receiver(wait := SimpleNamespace(quiesce_only_marks=True))
             _GETTERS.setdefault(self, []).append(wait)
-        if (job := THIS_THREAD.job) is not None:
-            job.time.begin_idling()
+        has_limit = options.get("timeout", args[1] if len(args) > 1 else None) is not None
         try:
-            item = real(self, *args, **options)
+            with waiting("timed" if has_limit else "untimed"):
+                item = real(self, *args, **options)
         except queue.Empty:
             subtasks.note_timeout()
             raise
         finally:
-            if job is not None:
-                job.time.end_idling()
             if is_watched:
                 _GETTERS[self].remove(wait)
         if not sys._getframe(1).f_globals.get("__name__", "").startswith(_POOL_MODULES):
@@ -410,7 +404,7 @@ def _apply_async(real: Any) -> Any:
     def apply_async(self: Pool, func: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(self, ThreadPool):
             return real(self, as_helper(func), *args, **kwargs)
-        _note_work_for_process(func, args, kwargs)
+        callers.note_use_of_process()
         result = real(self, func, *args, **kwargs)
         _note_background_work(result, result.ready)
         return result
@@ -429,22 +423,16 @@ def _pool_tasks(real: Any) -> Any:
             number = args[0]
             _note_background_work(object(), lambda: number not in pending)
             callers.note_use_of_process()
-            return _noting_times(CURRENT.get(), items)
+            return items
         origin = _origin()
         return ((job, index, as_helper(work, origin), *rest) for job, index, work, *rest in items)
 
     return tasks
 
 
-def _noting_times(run: Any, tasks: Iterator[Any]) -> Iterator[Any]:
-    for task in tasks:
-        call_inputs.note_times_for_process(run, task[2:])  # The others are the pool's counters.
-        yield task
-
-
 def _submit(real: Any) -> Any:
     def submit(self: ProcessPoolExecutor, /, *args: Any, **kwargs: Any) -> Any:
-        _note_work_for_process(args, kwargs)
+        callers.note_use_of_process()
         future = real(self, *args, **kwargs)
         _note_background_work(future, future.done)
         return future
@@ -452,19 +440,9 @@ def _submit(real: Any) -> Any:
     return submit
 
 
-def _send(real: Any) -> Any:
-    def send(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        call_inputs.note_times_for_process(CURRENT.get(), (args, kwargs))
-        return real(self, *args, **kwargs)
-
-    return send
-
-
 def _start_process(real: Any) -> Any:
     def start(self: BaseProcess) -> None:
-        fields = vars(self) | {"_parent_pid": None, "_identity": None}  # They are no times.
-        call_inputs.note_times_for_process(CURRENT.get(), fields)
-        is_pool = _is_of_pool(fields.get("_target"))
+        is_pool = _is_of_pool(vars(self).get("_target"))
         real(self)
         if not is_pool:
             _note_process(self.pid)
@@ -479,12 +457,7 @@ def _note_process(pid: Any) -> None:
 
 def _note_background_work(key: Hashable, has_ended: Callable[[], bool]) -> None:
     if (run := acting_run()) is not None:
-        run.clock.background.add(key, has_ended, is_of_step=is_in_step())
-
-
-def _note_work_for_process(*values: Any) -> None:
-    callers.note_use_of_process()
-    call_inputs.note_times_for_process(CURRENT.get(), values)
+        (run.processes_of_steps if is_in_step() else run.processes).add(key, has_ended)
 
 
 def _popen(real: Any) -> Any:

@@ -51,20 +51,12 @@ NATIVE_CLIENTS = {
 
 PATCHES = (
     PatchGroup(
-        "Clocks leave out pauses, and a replay repeats their readings.",
+        "Clocks lag while a rollout catches up, and a replayed tool repeats its readings.",
         {
             "time": "time time_ns monotonic monotonic_ns perf_counter perf_counter_ns "
             "gmtime localtime ctime strftime",
             "datetime.datetime": "now utcnow",
             "datetime.date": "today",
-        },
-    ),
-    PatchGroup(
-        "A replay skips steps, so a rollout that measures CPU time is then marked.",
-        {
-            "time": "process_time process_time_ns thread_time thread_time_ns",
-            "os": "times",
-            "resource": "getrusage",
         },
     ),
     PatchGroup(
@@ -159,20 +151,11 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "A deadline that goes to another process is noticed, as in the work of a pool.",
-        {
-            "multiprocessing.connection.Connection": "send",
-            "multiprocessing.queues.Queue": "put",
-            "multiprocessing.queues.JoinableQueue": "put",
-            "multiprocessing.queues.SimpleQueue": "put",
-        },
-    ),
-    PatchGroup(
         "A thread's wait shows how it has ended, and does not hang the event loop.",
         {"threading": "_allocate_lock", "threading.Thread": "join"},
     ),
     PatchGroup(
-        "A thread's idle event loop is not taken for work beside a held call.",
+        "A thread's idle event loop is not taken for work.",
         {"selectors.DefaultSelector": "select"},
     ),
     PatchGroup(

@@ -24,7 +24,6 @@ from quiesce.replay.context import (
     STEP_CALL,
     STEP_GENERATORS,
     STEP_OF,
-    THIS_THREAD,
     TOOL_WORK,
     calling_run,
     current_run,
@@ -46,20 +45,10 @@ def _wrap_future(real: Any) -> Any:
     def wrap_future(future: Any, *, loop: Any = None) -> Any:
         run = current_run()
         if run is None or not (isinstance(future, Future) and run.loop.is_this_thread()):
-            return _in_threads_own_loop(future, real(future, loop=loop))
+            return real(future, loop=loop)
         return run.jobs.follow(future, partial(real, loop=loop), subtask_of(future))
 
     return wrap_future
-
-
-def _in_threads_own_loop(future: Any, wrapped: asyncio.Future[Any]) -> asyncio.Future[Any]:
-    """Set a job's clock when the call or the other job that it awaits has ended."""
-    if (job := THIS_THREAD.job) is not None:
-        if (awaited := subtask_of(future)) is None:
-            wrapped.add_done_callback(lambda _: job.time.end_call())
-        elif awaited.root is job.subtask.root:
-            wrapped.add_done_callback(lambda _: job.time.resume(awaited.ended_ns))
-    return wrapped
 
 
 def _submit(real: Any) -> Any:

@@ -1,14 +1,15 @@
 """Extends the time limits of a thread's own event loop, such as that of `asyncio.run`.
 
-That loop keeps the true time. A timer whose task makes calls follows the run's clock instead. If
-that clock jumps over it, as by a saved reply, the run is marked.
+That loop keeps the true time. A timer whose task makes calls follows the run's clock instead.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import heapq
 import math
+from concurrent.futures import Future
 from contextvars import Context
 from typing import Any
 
@@ -19,11 +20,22 @@ from quiesce.replay.patches.replacing import replace
 from quiesce.replay.run_clock import END_OF_SLEEP, SHORT_S, TIME_LIMITS
 
 MIN_EXTENSION_S = 0.05
+MAX_EXPIRING_S = 1.0  # The thread may be blocked until it gets the outcome that waits for this.
 
 
 def install() -> None:
     """Patch the timers of all plain event loops. Safe to repeat."""
     replace((asyncio.BaseEventLoop, "call_at", _call_at))
+
+
+async def expire_until(run: Any, at_s: float) -> None:
+    """Fire the timers of a run's threads that its clock is about to jump over."""
+    for timer in list(run.thread_timers):
+        if timer.is_due_at(at_s):
+            with contextlib.suppress(RuntimeError, TimeoutError):  # Its loop may have closed.
+                expired = Future[None]()
+                timer._loop.call_soon_threadsafe(timer.expire, expired)
+                await asyncio.wait_for(asyncio.shield(asyncio.wrap_future(expired)), MAX_EXPIRING_S)
 
 
 def _call_at(real: Any) -> Any:
@@ -44,6 +56,8 @@ class _ThreadTimer(asyncio.TimerHandle):
 
     _loop: Any
     _callback: Any
+    __hash__ = object.__hash__  # Its time changes.
+    __eq__ = object.__eq__
 
     def __init__(self, run: Any, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -52,20 +66,15 @@ class _ThreadTimer(asyncio.TimerHandle):
         self._set_at = subtasks.now()
         self._real_due_s = self.when()
         self._delay_s: float = self.when() - self._loop.time()
-        self._began_s = run.clock.peek_s()
-        self._shown_ns = run.clock.main.peek_ns()
-        self._untimed_before_s = run.clock.untimed_s
-        self._delayed_before_s = run.clock.background.delayed_s
-        self._max_wait_s = math.inf
-        if not run.replayed.is_set():
-            # The run's clock then lacks the work since its last event, and jumps at each reply.
-            worked_ns = run.jobs.current_clock().peek_ns() - run.clock.shown_ns()
-            self._began_s += max(0, worked_ns) / 1e9
-            self._max_wait_s = SHORT_S
+        self._began_s = run.clock.elapsed_s()
+        self.is_time_limit = getattr(self._callback, "__name__", "") in TIME_LIMITS
+        run.thread_timers[self] = None
         self._check_in(self._delay_s)
 
     def _check_in(self, left_s: float) -> None:
-        self._when = self._loop.time() + min(left_s, self._max_wait_s)
+        # The run's clock jumps at each saved reply.
+        max_wait_s = SHORT_S if self._owner.catch_up.left_s else math.inf
+        self._when = self._loop.time() + min(left_s, max_wait_s)
         self._scheduled = True
         heapq.heappush(self._loop._scheduled, self)
 
@@ -74,41 +83,25 @@ class _ThreadTimer(asyncio.TimerHandle):
         has_called = self._setter.call_ended_at > self._set_at
         return bool(has_called or self._owner.subtasks.is_calling(self._setter))
 
-    def _left_s(self) -> float:
-        """Return the time left on the run's clock. Between calls, work in a hold counts too."""
-        clock = self._owner.clock
-        passed_s: float = clock.peek_s() - self._began_s
-        if not self._owner.subtasks.is_calling(self._setter):
-            passed_s = max(passed_s, (clock.main.peek_ns() - self._shown_ns) / 1e9)
-        return self._delay_s - passed_s
-
     def _run(self) -> None:
-        run = self._owner
-        real_left_s = self._real_due_s - self._loop.time()
-        left_s = self._left_s()
-        follows_run = run.clock.is_live and self._surrounds_call
-        if follows_run and left_s > MIN_EXTENSION_S:
-            self._check_in(left_s)
-        elif real_left_s > 0 and not (follows_run and real_left_s > SHORT_S):
-            self._check_in(real_left_s)
+        left_s = self._real_due_s - self._loop.time()
+        if self._surrounds_call and not self._owner.over:
+            left_s = self._delay_s - (self._owner.clock.elapsed_s() - self._began_s)
+        if left_s > 0:
+            self._check_in(max(left_s, MIN_EXTENSION_S))
         else:
-            if getattr(self._callback, "__name__", "") in TIME_LIMITS:
-                run.clock.note_expired_wait(self._began_s, self._delay_s)
-            if real_left_s > 0:  # It has counted a time that was replayed.
-                run.clock.is_uncertain = True
-            self._doubt_if_overtaken()
+            self._owner.thread_timers.pop(self, None)
             super()._run()
 
-    def cancel(self) -> None:
-        if self._scheduled and not self.cancelled():
-            self._doubt_if_overtaken()
-            self._owner.clock.background.note_limit_met(self._delayed_before_s, self._left_s())
-        super().cancel()
+    def is_due_at(self, at_s: float) -> bool:
+        return bool(self._began_s + self._delay_s < at_s) and self._surrounds_call
 
-    def _doubt_if_overtaken(self) -> None:
-        """Mark the run if its clock has passed this timer in a jump, which the loop cannot see."""
-        late_s = max(0.0, self._loop.time() - self.when())  # A blocked loop is late anywhere.
-        clock = self._owner.clock
-        untimed_s = clock.untimed_s - self._untimed_before_s
-        if self._surrounds_call and self._left_s() + late_s - untimed_s < -SHORT_S:
-            clock.is_uncertain = True
+    def expire(self, expired: Future[None]) -> None:
+        if self in self._owner.thread_timers:
+            super()._run()
+            self.cancel()
+        expired.set_result(None)
+
+    def cancel(self) -> None:
+        self._owner.thread_timers.pop(self, None)
+        super().cancel()

@@ -18,14 +18,13 @@ from collections.abc import Callable
 from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 
-from quiesce.replay import meetings, subtasks, thread_time
+from quiesce.replay import meetings, subtasks
 from quiesce.replay.alarms import TICK_S, has_thread_alarm
 from quiesce.replay.blocking import scope_on_loop, serve_threads
 from quiesce.replay.context import CURRENT, STEP_OF, THIS_THREAD
-from quiesce.replay.patches.attribution import acting_run
+from quiesce.replay.own_work import Wait, waiting
 from quiesce.replay.patches.plain_threads import note_join, subtask_of
 from quiesce.replay.patches.replacing import replace
-from quiesce.replay.thread_jobs import ThreadJob
 from quiesce.replay.thread_probe import waiting_frame
 
 POLLING_TIMEOUT_S = 2e6  # about the longest that `poll` accepts
@@ -68,12 +67,13 @@ class _WaitersLock:
         self._is_sliced = is_sliced
         self._lock = threading.Lock()
         self._is_released = False
-        self._waker: thread_time.WorkEnd | None = None
+        self._job = THIS_THREAD.job
         if is_permit and (run := CURRENT.get()) is not None:
             run.subtasks.last_permit = weakref.ref(self)
 
     def release(self) -> None:
-        self._waker = thread_time.as_waker()
+        if self._job is not None:
+            self._job.wait = None  # It may be a while until its thread gets to run.
         subtasks.note_waking()
         meetings.note_wake_up(self._run)
         self._is_released = True
@@ -83,32 +83,18 @@ class _WaitersLock:
         limit_s = timeout if blocking else 0.0
         if limit_s == math.inf and self._lock.locked():
             subtasks.note_wait_of_step(sys._getframe(1), lambda: not self._is_released)
-        if (job := THIS_THREAD.job) is not None:
-            _begin_wait(job, limit_s or math.inf)
-        if self._is_sliced:
-            is_acquired = _wait(self._lock.acquire, limit_s)
-        else:
-            is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
-        if job is not None:
-            job.time.end_wait(self._waker)
-            if is_acquired and not job.subtask.is_background:
-                job.time.note_success(limit_s)
+        with waiting(_kind_of(limit_s)):
+            if self._is_sliced:
+                is_acquired = _wait(self._lock.acquire, limit_s)
+            else:
+                is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
         if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
-            _note_timeout(limit_s)
+            subtasks.note_timeout()
         return is_acquired
 
 
-def _begin_wait(job: ThreadJob, limit_s: float) -> None:
-    is_timer = isinstance(threading.current_thread(), threading.Timer)
-    is_heartbeat = job.subtask.is_background and not is_timer
-    job.time.begin_wait(math.inf if is_heartbeat else limit_s)
-
-
-def _note_timeout(limit_s: float) -> None:
-    subtasks.note_timeout()
-    job = THIS_THREAD.job
-    if job is not None and not job.subtask.is_background:  # A heartbeat's wait always expires.
-        job.time.note_timeout(limit_s)
+def _kind_of(limit_s: float) -> Wait:
+    return "timed" if limit_s < math.inf or has_thread_alarm() else "untimed"
 
 
 def _join(real: Any) -> Any:
@@ -118,25 +104,12 @@ def _join(real: Any) -> Any:
             return not self.is_alive()  # This also notes how the wait has ended.
 
         note_join(self)
-        if (job := THIS_THREAD.job) is not None:
-            _begin_wait(job, timeout or math.inf)
-        if has_thread_alarm() or scope_on_loop():
-            has_ended = _wait(attempt, math.inf if timeout is None else timeout)
-        else:
-            has_ended = attempt(timeout)
-        if job is not None:
-            job.time.end_wait(None)
-            if has_ended and not job.subtask.is_background:
-                job.time.note_success(timeout or 0.0)
-            if has_ended and (joined := subtask_of(self)) and joined.root is job.subtask.root:
-                job.time.resume(joined.ended_ns)
-                job.time.follow(joined.last_work)
-            elif has_ended and job.children:  # It may be the thread of their pool.
-                job.time.resume(max(child.subtask.ended_ns for child in job.children))
-                for child in job.children:
-                    job.time.follow(child.subtask.last_work)
+        limit_s = math.inf if timeout is None else timeout
+        with waiting(_kind_of(limit_s)):
+            is_sliced = has_thread_alarm() or scope_on_loop()
+            has_ended = _wait(attempt, limit_s) if is_sliced else attempt(timeout)
         if not has_ended:
-            _note_timeout(timeout or 0.0)
+            subtasks.note_timeout()
             if (subtask := subtask_of(self)) is not None:
                 subtask.is_cut_off = True
 
@@ -145,17 +118,10 @@ def _join(real: Any) -> Any:
 
 def _sleep(real: Any) -> Any:
     def sleep(seconds: float, /) -> None:
-        job = THIS_THREAD.job
-        if job is not None and job.subtask.timer_at:  # Only its first sleep is taken to be work.
-            job.time.begin_idling()
-        try:
-            if has_thread_alarm() and seconds > TICK_S:
-                _wait(lambda timeout: real(timeout), seconds)  # noqa: PLW0108
-            else:
-                real(seconds)
-        finally:
-            if job is not None:
-                job.time.end_idling()
+        if has_thread_alarm() and seconds > TICK_S:
+            _wait(lambda timeout: real(timeout), seconds)  # noqa: PLW0108
+        else:
+            real(seconds)
         # `subprocess` polls only for its process.
         if waiting_frame(sys._getframe()).f_globals is not vars(subprocess):
             subtasks.note_sleep()
@@ -164,19 +130,16 @@ def _sleep(real: Any) -> Any:
 
 
 def _select_of_loop(real: Any) -> Any:
-    """Count a thread's event loop as idle if it waits for a call, or only for other threads."""
+    """Count a thread's event loop as waiting, unless it has I/O of its own."""
 
     def select(self: Any, timeout: float | None = None) -> Any:
-        job = THIS_THREAD.job
-        if job is None or asyncio._get_running_loop() is None:
+        loop: Any = THIS_THREAD.job and asyncio._get_running_loop()
+        if loop is None or len(self.get_map()) > 1:  # One socket only wakes the loop.
             return real(self, timeout)
-        is_empty = timeout is None and len(self.get_map()) == 1  # its own wake-up socket
-        if is_empty or ((run := acting_run()) and run.subtasks.is_calling(job.subtask)):
-            job.time.begin_idling()
-        try:
+        # Those time limits follow the run's clock.
+        timers = (t for t in loop._scheduled if not getattr(t, "is_time_limit", False))
+        with waiting("untimed" if all(timer.cancelled() for timer in timers) else "timed"):
             return real(self, timeout)
-        finally:
-            job.time.end_idling()
 
     return select
 

@@ -21,7 +21,7 @@ from msgspec import Struct
 from quiesce.participants.gym.protocol import work
 from quiesce.participants.gym.protocol.ends import CRASH, SANDBOX, Outage, RunFailed
 from quiesce.participants.gym.protocol.wire import TERMINAL
-from quiesce.replay import executing, thread_time
+from quiesce.replay import executing
 from quiesce.replay.context import current_run, submit_to_loop
 from quiesce.replay.run_clock import due_time_s
 from quiesce.sandboxes.backends.port import ExecRequest, ExecResult
@@ -289,11 +289,8 @@ class BlockingTerminal:
             with contextlib.suppress(RuntimeError):
                 if asyncio.get_running_loop() is self._loop:
                     return calling  # a lambda has passed this object on to an async function
-            try:
-                with executing.code_of(None):
-                    return submit_to_loop(calling, self._loop).result()
-            finally:
-                thread_time.end_call()
+            with executing.code_of(None):
+                return submit_to_loop(calling, self._loop).result()
 
         return call
 

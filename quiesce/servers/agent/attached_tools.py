@@ -50,7 +50,6 @@ class AttachedSessions:
         is_repeat = marks is not None and marks.take_key(entry.number, identity[:16])
         if is_repeat:
             self._repeats.add(entry.number)
-            run.scheduler.clock.is_uncertain = True  # Its server has had the downtime.
         if marks is not None and marks.forbids_new_step and not is_repeat:
             raise run.diverge(f"{entry.server} may have had a call that the journal lacks")
         if entry.server in self._unconfirmed:

@@ -32,9 +32,11 @@ from quiesce.participants.gym.protocol import branching, ends, recovery, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.work import READS_TRAILER
 from quiesce.replay import other_hosts, stream_progress
+from quiesce.replay.catch_up import SLACK_S
 from quiesce.replay.context import SCOPE
 from quiesce.replay.event_loop import yielding_chunks
-from quiesce.replay.fast_forward import FastForward
+from quiesce.replay.patches.thread_timers import expire_until
+from quiesce.replay.run_clock import SHORT_S
 from quiesce.replay.subtasks import Subtasks
 from quiesce.replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
 from quiesce.servers.agent.attached_tools import AttachedSessions
@@ -109,6 +111,7 @@ NO_SUBSCRIPTION = Reply(
 # A call to a session that takes this long may hang. Calls that wait behind it are charged from then
 # on, so that the loop's time limits can still end the rollout.
 MAX_QUEUED_S = 600.0
+PACING_CHECK_S = 0.05  # A run may come to rest while a saved reply takes its time.
 MAX_JOIN_PAUSE_S = 0.25  # between two tries of a call that may overlap others
 LONG_BODY_BYTES = 1 << 15  # Hashing a shorter body costs less than a header.
 ADMISSION_PAUSE_S = 2.0  # on average, between two tries to enter a full environment
@@ -204,12 +207,11 @@ async def _times_out(
             await asyncio.wait([sending, call.confirm()], return_when=asyncio.FIRST_COMPLETED)
     if call.is_finished:  # The loop has abandoned it.
         return False
-    worked_s, silent_s, untimed_s = silence or call.last_try
+    worked_s, silent_s = silence or call.last_try
     is_late = silence is not None or silent_s > limit_s
-    call.is_limit_in_doubt = silence is None and is_late != (silent_s + untimed_s > limit_s)
     if is_late:
         call.end_try()
-        call.last_try = Work(worked_s - silent_s + limit_s, limit_s, min(0.0, untimed_s))
+        call.last_try = Work(worked_s - silent_s + limit_s, limit_s)
     return is_late
 
 
@@ -245,10 +247,9 @@ class OutgoingCalls(CallSender):
         self._clock = run.scheduler.clock
         setback = router.retries.setback_of(run.rollout_id)
         setback.begin_run()
-        self.fast_forward: FastForward | None = None
-        if run.saved_calls is not None:
-            # Without the model's pauses between them, its own calls may exceed a rate limit.
-            self.fast_forward = FastForward(run.scheduler, keeps_pace=setback.was_told_to_wait)
+        # Without the model's pauses between them, its own calls may exceed a rate limit.
+        if self.is_rerun and setback.was_told_to_wait:
+            self._clock.catch_up.keep_pace()
         self.obstacles: dict[int, outages.Obstacle] = {}  # by the call that ends the run
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._sent: set[int] = set()  # steps and resource server calls that may have had an effect
@@ -268,6 +269,10 @@ class OutgoingCalls(CallSender):
             self._live = asyncio.Event()
             aligning = run.scheduler.loop.create_task(self._align(), context=Context())
             self._tasks[ALIGNING] = aligning
+
+    @property
+    def is_rerun(self) -> bool:
+        return self._run.saved_calls is not None
 
     @property
     def awaits_suspect(self) -> bool:
@@ -320,6 +325,8 @@ class OutgoingCalls(CallSender):
         if not entry.abandoned and (entry.outcome is None or self.is_postponed(entry)):
             is_live = scheduler.replayed.is_set()
             self._clock.open_call(entry.number, None if is_live else scheduler.time())
+            if entry.outcome is None and entry.times_ms:  # This run makes the call at another time.
+                self._run.journal.note_times(entry, self._clock.calls[entry.number].began_s)
         delivery = self._run_and_deliver(entry, work, in_replay=not self._live.is_set())
         task = scheduler.loop.create_task(delivery, context=context)
         self._tasks[entry.number] = task
@@ -338,7 +345,7 @@ class OutgoingCalls(CallSender):
 
         In a rerun, that applies to every saved outcome.
         """
-        if self.fast_forward is not None:
+        if self.is_rerun:
             return entry.outcome is not None
         if len(entry.times_ms) < 2 or entry.abandoned or not isinstance(entry.outcome, Reply):
             return False
@@ -347,19 +354,42 @@ class OutgoingCalls(CallSender):
 
     def begin_postponed(self, entry: Entry) -> None:
         """Queue a postponed reply for the loop when its time has come."""
-        pass_time = self.fast_forward and self.fast_forward.begin(entry)
 
         async def wait() -> Outcome:
             assert entry.outcome is not None
-            if pass_time:
-                await pass_time()
-            else:
-                began_ms, ended_ms = entry.times_ms
-                self._clock.call(entry.number).finish((ended_ms - began_ms) / 1000)
+            await self._pass_saved_time(entry)
             await self._until_due(entry)
             return entry.outcome
 
         self._detach(entry, wait, Context())
+
+    async def _pass_saved_time(self, entry: Entry) -> None:
+        """Finish a saved call as soon as the run's clocks can skip the rest of its time."""
+        clock = self._clock
+        call = clock.call(entry.number)
+        took_s = (entry.times_ms[-1] - entry.times_ms[0]) / 1e3
+        ended_s = self._run.journal.beginning.at_us / 1e6 + entry.times_ms[-1] / 1e3
+        # The reply is neither slower nor later than it was, so no limit expires that did not.
+        end_s = min(call.began_s + took_s, ended_s)
+        call.begin_try()
+        call.continue_at(min(end_s, clock.event_us / 1e6))
+        while not call.is_finished and call.at_s < end_s - EPSILON_S:
+            if not (wait_s := self._run.scheduler.wait_s(end_s + clock.ahead_us / 1e6)):
+                break
+            await asyncio.sleep(min(wait_s, PACING_CHECK_S))
+        call.finish(max(0.0, end_s - call.began_s))
+
+    async def _stay_unanswered(self, entry: Entry) -> None:
+        """Hold a call that an earlier run gave up, so that a crash is no second chance."""
+        saved_calls = self._run.saved_calls
+        if saved_calls is None or not (waited_s := saved_calls.unanswered_s(entry)):
+            return
+        self._move(entry, GATE)
+        call = self._clock.call(entry.number)
+        call.begin_try()
+        while not call.is_finished and (left_s := waited_s + SLACK_S - call.estimate.worked_s) > 0:  # noqa: ASYNC110
+            await asyncio.sleep(max(left_s, PACING_CHECK_S))
+        call.begin_at(call.at_s)
 
     def is_unresolved(self, entry: Entry) -> bool:
         """Return whether the saved run gave up on this call while it could still have an effect."""
@@ -387,6 +417,8 @@ class OutgoingCalls(CallSender):
             self._note_wait_in_vain(entry)
         if entry.call is not None and not self._run.over:
             self._run.has_cut_stream |= self._clock.call(entry.number).has_sent_piece
+        if not self._run.over and (call := self._clock.calls.get(entry.number)):
+            self.note_times(entry, call.began_s, self._clock.peek_s())
         if not journal.entry(entry.number).abandoned:
             self.log_soon()  # A crash must not undo a timeout.
         journal.abandon(entry)
@@ -474,10 +506,17 @@ class OutgoingCalls(CallSender):
             if in_replay and self._live.is_set():
                 await asyncio.sleep(0)  # calls keep their order: those that waited go first
             await self._live.wait()  # until then, the replay may still diverge
+            is_sent = not self.is_postponed(entry)
+            if is_sent and entry.number not in self._sent:
+                await self._stay_unanswered(entry)
+            if is_sent and not run.go_live():
+                raise asyncio.CancelledError
             if entry.call is None or self._must_log_model_call(entry):
                 await self._write_ahead(entry)
             outcome = await work()
             await self._log_outcome(entry)
+            if is_sent and self._clock.catch_up.is_active:
+                await self._finish_catch_up(entry)
         except asyncio.CancelledError:
             if not run.scheduler.over:
                 raise
@@ -487,6 +526,22 @@ class OutgoingCalls(CallSender):
             run.leave(entry.number)
             self._gate.wake_drain()
         self._deliver(entry, outcome)
+
+    async def _finish_catch_up(self, entry: Entry) -> None:
+        """Let the first new outcome take its time, although it may be stored or half finished."""
+        clock = self._clock
+        scheduler = self._run.scheduler
+        if clock.catch_up.is_observed or not scheduler.is_at_rest:
+            at_s = clock.call(entry.number).at_s + clock.ahead_us / 1e6
+            if (wait_s := scheduler.wait_s(at_s)) > SHORT_S:
+                self._move(entry, GATE)
+                await asyncio.sleep(wait_s)
+        if len(clock.calls) <= 1:
+            clock.catch_up.finish()
+
+    def note_times(self, entry: Entry, began_s: float, ended_s: float) -> None:
+        self._run.journal.note_times(entry, began_s, ended_s)
+        self._run.scheduler.note_work()
 
     def _must_log_model_call(self, entry: Entry) -> bool:
         """Return False if a replay would lead to this call, which then needs no line."""
@@ -525,15 +580,11 @@ class OutgoingCalls(CallSender):
         if not (self.journal_log.is_behind(self._run) or self._outlives_power_cut(entry)):
             return
         if (call := self._clock.calls.get(entry.number)) and not self.is_postponed(entry):
-            self._run.journal.note_times(entry, call.began_s, call.at_s)
+            self.note_times(entry, call.began_s, call.at_s)
         await self._write_ahead(entry)
         await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
 
     def settle(self, entry: Entry, outcome: Outcome, **fields: Any) -> None:
-        """Record a call's outcome with any doubt about its time, so that no restore lacks that."""
-        if (call := self._clock.calls.get(entry.number)) and call.last_try.untimed_s:
-            self._clock.is_uncertain |= call.is_limit_in_doubt
-            self._run.journal.note_untimed(entry, call.last_try.untimed_s)
         self._unsettled.pop(entry.number, None)
         super().settle(entry, outcome, **fields)
 
@@ -544,6 +595,8 @@ class OutgoingCalls(CallSender):
     async def _until_due(self, entry: Entry) -> None:
         """Wait until no hold, and no earlier timer or reply, precedes this call's outcome."""
         self._clock.call(entry.number).finish()
+        if self._run.scheduler.thread_timers:
+            await expire_until(self._run.scheduler, self._clock.call(entry.number).at_s)
         await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
         while not self._clock.is_due(entry.number):
             self._move(entry, GATE)
@@ -569,6 +622,7 @@ class OutgoingCalls(CallSender):
 
         If the server has fully paused meanwhile, the outcome is recorded after it resumes.
         """
+        await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
         self._move(entry, STEP)
         if extras is not None:
             await extras.prepare()
@@ -804,7 +858,7 @@ class OutgoingCalls(CallSender):
         await self._check_refusal(outcome)
         self.settle(entry, received, revision=revision_of(outcome))
         if not self._clock.is_due(entry.number):
-            self._run.journal.note_times(entry, call.began_s, call.at_s)
+            self.note_times(entry, call.began_s, call.at_s)
         return received
 
     async def _stateless_call(self, entry: Entry, request: httpx.Request) -> Outcome:
@@ -872,7 +926,7 @@ class OutgoingCalls(CallSender):
     def _note_wait_in_vain(self, entry: Entry) -> None:
         """Doubt a stateless call's timeout if a fault may have split a judge's answers."""
         if self._run.group or entry.number in self._retried_in_group:
-            self._run.scheduler.clock.is_uncertain = True
+            self._run.note_doubt(wire.UNCERTAIN_TIMES)
 
     async def _other_host_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Have the loop's own client call a model, and record the outcome. No save waits."""

@@ -99,10 +99,8 @@ class ExternalEpisode:
             self._end.set_exception(error)
 
     def clocks_s(self) -> tuple[float, float]:
-        """Return the real time, and the time of this run, which stops during pauses."""
-        fast_forward = self._transport.calls.fast_forward
-        skipped_s = 0.0 if fast_forward is None else fast_forward.skipped_s
-        return self._run.loop.real_time(), self._run.clock.peek_s() - skipped_s
+        """Return the true time of this run, and its time without pauses."""
+        return self._run.catch_up.now_s(), self._run.clock.peek_s()
 
     async def call_model(self, request: EpisodeRequest) -> Reply:
         """Return the saved reply to this request, or else the model's."""

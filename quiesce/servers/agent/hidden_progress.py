@@ -43,7 +43,7 @@ class HiddenProgress:
 
     async def meets_limit(self) -> bool:
         """Return whether a call that seems to have timed out has sent something in time."""
-        worked_s, silent_s, _ = self._call.estimate
+        worked_s, silent_s = self._call.estimate
         report = None
         with (
             self._call.held_at(worked_s - silent_s + self._limit_s),
@@ -57,11 +57,10 @@ class HiddenProgress:
         return True
 
     def gives_up(self) -> bool:
-        """Return whether the app seems never to return, and if so mark the run."""
+        """Return whether the app seems never to return."""
         overrun_s = self._clock.holds.open.read_s() - self._began_s - self._limit_s
         if overrun_s >= LONG_OVERRUN_S:
             _warn_of_long_call(self._server)
-        self._clock.is_uncertain |= overrun_s >= MAX_OVERRUN_S
         return overrun_s >= MAX_OVERRUN_S
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from contextvars import Context
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -14,14 +15,12 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants.gym.protocol import branching, wire
+from quiesce.replay import catch_up
 from quiesce.replay.blocking import is_held
 from quiesce.replay.callers import Caller
-from quiesce.replay.clock_and_random import wall_us
 from quiesce.replay.event_loop import make_run_aware
-from quiesce.replay.fast_forward import FastForward
 from quiesce.replay.scheduler import Scheduler
 from quiesce.replay.step_marks import StepMarks
-from quiesce.replay.thread_clock import ClockKind
 from quiesce.replay.work_time import HoldTimes
 from quiesce.servers.hold.gate import GateView
 from quiesce.servers.runs.rollout_states import (
@@ -40,6 +39,7 @@ from quiesce.storage.journal.saved_calls import (
     PICKLED_OBJECT,
     SavedCalls,
     for_rerun,
+    has_live_calls,
     has_replayed_step,
     has_tool_results,
     is_user_step,
@@ -57,8 +57,6 @@ from quiesce.util.logs import logger
 
 log = logger("quiesce.gym.agent")
 
-MIN_LAG_S = 0.25  # A busy machine delays a thread by as much.
-LONG_LAG_S = 60
 ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
 _AFTER_A_CRASH = ("restored", "recovered")
 PARKED_AT = (GATE, STATELESS)
@@ -95,7 +93,7 @@ class LoopRun(ServerRun):
         mark_dirty: Callable[[str], None],
         *,
         sources: bool = True,
-        clock: ClockKind = "active",
+        fast_restore: bool = False,
         write_ahead: WriteAhead | None = None,
         holds: HoldTimes | None = None,
         unsaved_tools: frozenset[str] = frozenset(),
@@ -135,11 +133,13 @@ class LoopRun(ServerRun):
             on_idle=self._on_idle,
             on_mismatch=self.diverge,
             sources=sources,
-            clock=clock,
             holds=holds,
             salt=salt,
         )
         self.clock = self.scheduler.clock
+        self.caught_up: asyncio.Future[None] | None = None  # Its admission waits for this.
+        if plan.journal is not None:
+            self._plan_catch_up(record, is_fast=fast_restore or not sources)
         if plan.journal is not None and plan.way == "rerun_with_steps" and self.follows_lost_run:
             self.scheduler.abandoned_steps = list(filter(is_user_step, plan.journal.entries))
         self.group = request.sharing.group if request.sharing else ""
@@ -148,6 +148,45 @@ class LoopRun(ServerRun):
         if plan.lacks_step_files:  # With other names, a call that names the files differs.
             self.scheduler.temporary_files.close(has_result=False)
         self._mark_dirty()
+
+    def _plan_catch_up(self, record: Record, *, is_fast: bool) -> None:
+        """Decide how much of its saved time the run skips."""
+        plan = self.plan
+        if plan.cause in ("forked", "rescored") or record.forks:
+            self.scheduler.catch_up.keep_date()
+            return
+        if is_fast:
+            skippable_s = math.inf
+        elif plan.way == "replay":
+            skippable_s = catch_up.skippable_in_replay_s(record)
+        elif plan.way == "rerun" and not has_live_calls(record):
+            skippable_s = catch_up.skippable_in_rerun_s(record)
+        else:
+            skippable_s = 0.0
+        self.scheduler.catch_up.plan(skippable_s, catch_up.logged_s(record))
+
+    def go_live(self) -> bool:
+        """Prepare for sending a call. Return False if another run has taken over instead."""
+        clocks = self.scheduler.catch_up
+        if not clocks.is_active:
+            return True
+        if self.caught_up is not None and not self.caught_up.done():
+            self.caught_up.set_result(None)
+        if clocks.is_late and self.start_over(f"is {clocks.left_s:.1f} s behind its journal"):
+            return False
+        clocks.go_live()
+        return True
+
+    def start_over(self, reason: str) -> bool:
+        """Replace a restored run with one in real time, and return whether that was possible."""
+        scheduler = self.scheduler
+        # A new run would do twice what this one has done to shared memory.
+        has_left_replay = self.saved_calls is not None and self.plan.way == "replay"
+        if scheduler.on_rerun is None or self.over or has_left_replay or scheduler.shares_memory:
+            return False
+        self.journal.note_unrecorded(DIVERGED)
+        Context().run(scheduler.on_rerun, reason, True)
+        return True
 
     def finish(self, reply: wire.RunReply) -> None:
         """End the run with this result, and shut down its scheduler."""
@@ -280,7 +319,6 @@ class LoopRun(ServerRun):
             is_rescored=False,
             was_replay=True,
         )
-        scheduler.transport.calls.fast_forward = FastForward(scheduler)
         scheduler.abandon_replay()
         return True
 
@@ -297,7 +335,7 @@ class LoopRun(ServerRun):
         scheduler = self.scheduler
         if scheduler.replayed.is_set():
             return bool(self.in_flight or scheduler.clock.calls)
-        return any(number > 0 for number in self.in_flight)
+        return scheduler.is_pacing or any(number > 0 for number in self.in_flight)
 
     @property
     def is_paused(self) -> bool:
@@ -385,32 +423,11 @@ class LoopRun(ServerRun):
         self.note_doubt(wire.UNCERTAIN_TURNS)
         self._mark_dirty()
 
-    def note_clock(self) -> None:
-        """Note how far the loop's date lags, and whether it may have timed something wrongly."""
-        scheduler = self.scheduler
-        skips_calls = self.saved_calls is not None or not scheduler.replayed.is_set()
-        scheduler.clock.is_uncertain |= skips_calls and scheduler.has_read_real_clock
-        self._note_uncertain_times()
+    def note_end(self) -> None:
+        """Note how far the date of a fork or a rescoring lags, and any doubt about a session."""
         self._note_uncertain_session()
-        sources = scheduler.current_clock_and_random()
-        if sources is not None and not scheduler.has_real_clock:
-            date_ns = sources.clock.peek_ns() + sources.clock.epoch_ns
-            self.clock_lag_s = max(0, (wall_us() - date_ns // 1000) // 1_000_000)
-            if self.clock_lag_s >= LONG_LAG_S and self.plan.cause not in ("forked", "rescored"):
-                _warn_of_lag()
-
-    def _note_uncertain_times(self) -> None:
-        scheduler = self.scheduler
-        clock = scheduler.clock
-        readings = scheduler.readings
-        clock.check_background_work()
-        scheduler.jobs.check_limits()
-        # Code that has read two clocks may have compared them, as for a deadline.
-        if readings.by_user and readings.has_true_time and not scheduler.has_real_clock:
-            lag_us = wall_us() - (clock.shown_ns() + clock.main.epoch_ns) // 1000
-            clock.is_uncertain |= lag_us >= MIN_LAG_S * 1e6
-        if clock.is_uncertain:
-            self.note_doubt(wire.UNCERTAIN_TIMES)
+        if self.scheduler.catch_up.keeps_date:
+            self.clock_lag_s = max(0, self.scheduler.catch_up.wall_lag_ns // 10**9)
 
     def _note_uncertain_session(self) -> None:
         if self.scheduler.has_lost_session:  # The next replay would take it for properly closed.
@@ -452,7 +469,6 @@ class LoopRun(ServerRun):
     def record(self) -> Record:
         """Return the journal's contents, with the loop's latest clock and random reads."""
         self.scheduler.save_reads()
-        self._note_uncertain_times()  # A replay would not find that out again.
         if self.has_cut_stream:
             self.note_doubt(wire.UNCERTAIN_TURNS)
         self._note_uncertain_session()
@@ -490,15 +506,6 @@ class LoopRun(ServerRun):
         ):
             self.write_ahead.enqueue(self)
         self._gate.wake_drain()
-
-
-@cache
-def _warn_of_lag() -> None:
-    log.warning(
-        "A rollout's date is more than a minute behind, because its clocks leave out pauses and "
-        "downtime. If the agent signs requests, holds leases or shares a rate limiter, pass "
-        'Job(clock="real") or --clock real.'
-    )
 
 
 def _log_difference(rollout_id: str, detail: str) -> None:

@@ -49,10 +49,10 @@ from quiesce.replay.patches import (
 )
 from quiesce.replay.scheduler import ignore, was_woken_by_peer
 from quiesce.replay.scope import Scope
-from quiesce.replay.thread_clock import ClockKind
 from quiesce.replay.thread_jobs import ThreadCancelled
 from quiesce.servers.agent import control_messages, external
 from quiesce.servers.agent.activity import ActivityRecord, Findings
+from quiesce.servers.agent.admission import Admission
 from quiesce.servers.agent.conversations import Conversations, WorkerTurns
 from quiesce.servers.agent.followers import FollowerWaits, let_followers_quote
 from quiesce.servers.agent.held_blobs import HeldBlobs
@@ -126,7 +126,7 @@ class AgentSettings(RunSettings):
     mode: Mode = "export"
     isolation: wire.Isolation = "per_session"
     sources: bool = True
-    clock: ClockKind = "active"
+    fast_restore: bool = False
     app: App | None = None
     write_ahead: bool = False
     record_requests: bool = True
@@ -147,7 +147,6 @@ class AgentServerCore(RunServer[LoopRun]):
     def __init__(self, settings: AgentSettings) -> None:
         check_choice("mode", settings.mode, Mode)
         check_choice("isolation", settings.isolation, wire.Isolation)
-        check_choice("clock", settings.clock, ClockKind)
         super().__init__(settings, settings.app)
         self._settings = settings
         router = self._router
@@ -177,6 +176,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._trials: Trials | None = None
         self._followers = FollowerWaits()
         self._turns = WorkerTurns()
+        self._admission = Admission()
         self._waits = MemoryWaits(self._restart_soon)
         self._restarting: asyncio.Task[None] | None = None
         thread_pools.install()
@@ -256,7 +256,7 @@ class AgentServerCore(RunServer[LoopRun]):
             self.gate.seen_by(request.during_pause),
             self._rollouts.mark_dirty,
             sources=self._settings.sources,
-            clock=self._settings.clock,
+            fast_restore=self._settings.fast_restore,
             write_ahead=self._write_ahead,
             holds=self._holds_of(request),
             unsaved_tools=self._router.unsaved,
@@ -368,7 +368,7 @@ class AgentServerCore(RunServer[LoopRun]):
         if (verdict.is_uncertain or run.has_cut_stream) and not run.over:
             run.note_doubt(wire.UNCERTAIN_TURNS)
         if not run.over:
-            run.note_clock()
+            run.note_end()
         run.lacked_files |= open_files.are_used_up()
         return result, error
 
@@ -575,7 +575,7 @@ class AgentServerCore(RunServer[LoopRun]):
                 self.gate.seen_by(request.during_pause),
                 ignore,
                 sources=self._settings.sources,
-                clock=self._settings.clock,
+                fast_restore=self._settings.fast_restore,
                 holds=self._holds_of(request),
             )
             journals.append(journal)
@@ -643,6 +643,7 @@ class AgentServerCore(RunServer[LoopRun]):
         return self._trials.result_of(request, found) or found
 
     async def _execute(self, run: LoopRun) -> None:
+        await self._admission.wait_for_turn(run)
         self._waits.add(run)
         try:
             if self._trials is not None:
@@ -716,9 +717,10 @@ class AgentServer(AgentServerCore):
         mode: Pass "restart_only" if the loop does I/O that cannot be recorded. Its rollouts then
             start over after a restore.
         isolation: Pass "shared" if rollouts influence each other, as for `ResourceServer`.
-        sources: Give loops a clock and random numbers that a replay repeats. If False, they get the
-            real ones.
-        clock: With "real", loops read the true time, as for `Job`.
+        sources: Give loops random numbers that a replay repeats. If False, they get the real ones,
+            and `fast_restore` applies.
+        fast_restore: Give a restored loop its saved replies at once, and the true time throughout.
+            A duration that it measures across the crash is then too short.
         inner: A transport for all servers, or one for each name, in place of the network.
         app: The ASGI app of an agent that is itself a server. It gets requests without quiesce's
             headers, and the loop's requests to the server `name`, which are part of the run.
@@ -728,8 +730,8 @@ class AgentServer(AgentServerCore):
             and forked. A restore needs only their digests.
         keep_replies: If a replay diverges, let the loop start over with its saved replies for equal
             requests, as a loop that cannot be replayed always does. A `Job` turns this on.
-        replay_effects: Replay a loop that runs blocking commands or creates files, with its old ids
-            and times, instead of running it again. It then finds whatever it named after those.
+        replay_effects: Replay a loop that runs blocking commands or creates files, with its old
+            ids, instead of running it again. It then finds whatever it named after those.
         allow_uncaptured: Keep the result of a rollout whose tokens may lack a model call.
     """
 
@@ -746,7 +748,7 @@ class AgentServer(AgentServerCore):
         mode: Mode = "export",
         isolation: wire.Isolation = "per_session",
         sources: bool = True,
-        clock: ClockKind = "active",
+        fast_restore: bool = False,
         inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
         app: App | None = None,
         write_ahead: bool = False,
@@ -766,7 +768,7 @@ class AgentServer(AgentServerCore):
             mode=mode,
             isolation=isolation,
             sources=sources,
-            clock=clock,
+            fast_restore=fast_restore,
             inner=inner,
             app=app,
             write_ahead=write_ahead,

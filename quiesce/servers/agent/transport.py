@@ -54,6 +54,8 @@ from quiesce.storage.journal.saved_calls import is_user_step
 from quiesce.storage.journal.unrecorded import STEP_FILES
 from quiesce.util.reply import Reply
 
+MIN_TIMED_STEP_S = 0.01  # A shorter blocking step is not worth its times in the journal.
+
 # -- former addresses -----------------------------------------------------------------------------
 
 
@@ -529,13 +531,31 @@ class JournalTransport(httpx.AsyncBaseTransport):
         This blocks the event loop. `digest` is the hash of the function's arguments.
         """
         entry = self._issue_step(name, digest, inputs)
-        if entry.outcome is None:
-            outcome = context_of_step(self._run.scheduler.seeded, entry.number).run(work)
-            self.calls.settle(entry, outcome)
-            self.calls.log_soon()
-        else:
-            outcome = self._revealed(entry, entry.outcome)
+        clock = self._run.scheduler.clock
+        with clock.blocking_call():
+            if entry.outcome is None:
+                outcome = self._call_blocking_step(entry, work)
+            else:
+                outcome = self._revealed(entry, entry.outcome)
+                if len(entry.times_ms) == 2:
+                    took_s = (entry.times_ms[1] - entry.times_ms[0]) / 1e3
+                    self._run.scheduler.pass_blocking_call(took_s)
         self._run.scheduler.keep_time(f"step{entry.number}")
+        return outcome
+
+    def _call_blocking_step(
+        self, entry: Entry, work: Callable[[], Reply | Failure]
+    ) -> Reply | Failure:
+        scheduler = self._run.scheduler
+        if not self._run.go_live():
+            raise asyncio.CancelledError
+        began_s = scheduler.clock.elapsed_s()
+        real_began_s = scheduler.catch_up.now_s()
+        outcome = context_of_step(scheduler.seeded, entry.number).run(work)
+        self.calls.settle(entry, outcome)
+        if (took_s := scheduler.catch_up.now_s() - real_began_s) >= MIN_TIMED_STEP_S:
+            self.calls.note_times(entry, began_s, began_s + took_s)
+        self.calls.log_soon()
         return outcome
 
     def _revealed(self, entry: Entry, outcome: Reply | Failure) -> Reply | Failure:
@@ -581,7 +601,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
             self.conversations.end_call()
             if job is not None:
                 job.calls -= 1
-                job.time.note_reply()
         if entry.call is None and isinstance(outcome, Reply):
             self.conversations.note_outcome(outcome.body)
         return self._revealed(entry, outcome)

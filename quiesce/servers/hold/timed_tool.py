@@ -39,7 +39,6 @@ class TimedTool:
 
     Attributes:
         reports_work: Whether responses say how long the app has worked on them, holds included.
-        is_forwarded: Whether another server does the work, so that its model calls are not seen.
     """
 
     def __init__(
@@ -50,12 +49,10 @@ class TimedTool:
         *,
         reports_work: bool,
         may_wait: Callable[[str], bool],
-        is_forwarded: bool = False,
     ) -> None:
         self.users = users
         self.stalls = stalls
         self.reports_work = reports_work
-        self.is_forwarded = is_forwarded
         # A codec may stall the server during a save, and that time must be left out only once.
         self._closed_time = Stopwatch(lambda: now_s() - stalls.total_s)
         self._app = app
@@ -176,8 +173,7 @@ class _TimedCall:
         self._unheld_time = Stopwatch(now_s if is_evaluation else server.open_time_s)
         self._unheld_time.run_if(True)
         self.is_finished = False
-        self._doubtful_s = 0.0  # the time until a sibling called that a hold may have delayed
-        self._late_siblings: list[_TimedCall] = []  # the calls of such siblings
+        self._late_siblings: list[_TimedCall] = []  # their calls, if a hold may have delayed them
         self._may_have_waited = False  # for a call of its own rollout that a hold has delayed
         self.closed_s = math.inf
         self._exact_report = ""  # It stays empty if the call may have waited for a held rollout.
@@ -198,7 +194,6 @@ class _TimedCall:
 
     def note_sibling(self, sibling: _TimedCall) -> None:
         if not self.is_finished and self._held_s() >= LONG_HOLD_S:
-            self._doubtful_s = self._worked_s()
             self._late_siblings.append(sibling)
 
     def note_own_call(self) -> None:
@@ -208,17 +203,13 @@ class _TimedCall:
         """Report the work outside holds, or return "" if the caller's estimate is as good."""
         if not (self._stalled_s() or self._has_queued or self.has_hidden_progress):
             return ""
-        held_s = self._held_s()
-        if held_s < LONG_HOLD_S:  # The caller's own estimate leaves out such a hold without doubt.
-            return self._report(self._stalled_s() + held_s, untimed_s=self._stalled_s())
-        return self._report(self._stalled_s() + held_s)
+        return self._report(self._stalled_s() + self._held_s())
 
-    def _report(self, left_out_s: float, *, untimed_s: float | None = None) -> str:
-        """Report the call's time less `left_out_s`, which by default may have been work."""
+    def _report(self, left_out_s: float) -> str:
+        """Report the call's time less `left_out_s`."""
         took_s = self._worked_s()
         silent_s = max(self._silent_s, took_s - self._sent_s)
-        untimed_s = min(took_s, left_out_s if untimed_s is None else untimed_s)
-        return work.encode(took_s - left_out_s, silent_s - left_out_s, untimed_s)
+        return work.encode(took_s - left_out_s, silent_s - left_out_s)
 
     def _note_sent(self, message: Any) -> None:
         """End a silence, unless the message is an empty piece, for which nothing is sent."""
@@ -247,11 +238,8 @@ class _TimedCall:
         is_exact = server.reports_work and not self._may_have_waited
         if not is_exact or await server.is_group_answer(self.rollout_id, took_s):
             return self._report(took_s)
-        doubtful_s = self._doubtful_s
-        if server.is_forwarded and self._held_s() >= LONG_HOLD_S:
-            doubtful_s = max(doubtful_s, self._held_s())
-        # Most tools neither judge groups nor call the model, so a doubtful time counts.
-        self._exact_report = self._report(self._stalled_s(), untimed_s=-doubtful_s or None)
+        # Most tools neither judge groups nor call the model, so their time in a hold counts.
+        self._exact_report = self._report(self._stalled_s())
         return self._exact_report
 
     async def send(self, message: Any) -> None:

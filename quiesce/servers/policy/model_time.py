@@ -9,21 +9,16 @@ from contextvars import Context, ContextVar
 
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import work
-from quiesce.replay.work_time import LONG_HOLD_S, Stopwatch
+from quiesce.replay.work_time import Stopwatch
 
 TICK_S = 0.25
 BLOCKED_S = 0.1  # A tick that is later than this shows that the process was blocked.
 
 
 class ModelTime:
-    """A clock that stops while the model servers are frozen, and while this process is blocked.
-
-    Attributes:
-        untimed_s: The sum of the long times in which it has stopped although a model could work.
-    """
+    """A clock that stops while the model servers are frozen, and while this process is blocked."""
 
     def __init__(self, has_calls: Callable[[], bool]) -> None:
-        self.untimed_s = 0.0
         self._has_calls = has_calls
         self._watch = Stopwatch(self._unblocked_s)
         self._is_frozen = False
@@ -39,14 +34,12 @@ class ModelTime:
         self._watch.run_if(not self._is_frozen)
         if self._tick_at_s is None:
             self._schedule_tick()
-        return CallTimer(self._watch.read_s, self)
+        return CallTimer(self._watch.read_s)
 
     def _unblocked_s(self) -> float:
         at_s = now_s()
         if self._tick_at_s is not None and (late_s := at_s - self._tick_at_s) > BLOCKED_S:
             self._blocked_s += late_s
-            if late_s >= LONG_HOLD_S and self._watch.is_running:
-                self.untimed_s += late_s
             self._tick_at_s = at_s
         return at_s - self._blocked_s
 
@@ -64,12 +57,10 @@ class ModelTime:
 class CallTimer(Stopwatch):
     """The model's time for one call."""
 
-    __slots__ = ("_model_time", "_sent_s", "_silent_s", "_untimed_before_s")
+    __slots__ = ("_sent_s", "_silent_s")
 
-    def __init__(self, source: Callable[[], float], model_time: ModelTime) -> None:
+    def __init__(self, source: Callable[[], float]) -> None:
         super().__init__(source)
-        self._model_time = model_time
-        self._untimed_before_s = model_time.untimed_s
         self.restart()
 
     def restart(self, at_s: float = 0.0, *, was_streamed: bool = False) -> None:
@@ -86,8 +77,7 @@ class CallTimer(Stopwatch):
 
     def report(self) -> str:
         at_s = self.read_s()
-        untimed_s = self._model_time.untimed_s - self._untimed_before_s
-        return work.encode(at_s, max(self._silent_s, at_s - self._sent_s), untimed_s)
+        return work.encode(at_s, max(self._silent_s, at_s - self._sent_s))
 
 
 # The timer of the model call that the current task serves.

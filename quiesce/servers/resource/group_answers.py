@@ -283,5 +283,5 @@ class _Recording:
             return None
         headers = tuple(pair for pair in self.headers if pair[0] not in _FRAMING)
         if work.HEADER not in dict(headers):  # A repeat would otherwise seem to take no time.
-            headers += ((work.HEADER, report or work.encode(0.0, 0.0, now_s() - self._began_s)),)
+            headers += ((work.HEADER, report or work.encode(now_s() - self._began_s, 0.0)),)
         return Reply(self._status, headers, body)

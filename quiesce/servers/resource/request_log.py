@@ -151,7 +151,7 @@ class RequestLog:
         reads = {} if self._sources is None else {"": self._sources.clock.record()}
         return LoggedRequests(self._beginning, tuple(self._requests), reads=reads)
 
-    def current_clock_and_random(self) -> ClockAndRandom | None:
+    def current_sources(self) -> ClockAndRandom | None:
         """Return the sources for the patched clock and random functions, while a request runs."""
         return self._sources if self._open_requests else None
 

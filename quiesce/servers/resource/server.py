@@ -255,7 +255,6 @@ class ResourceServerCore(Part[ResourceSession]):
                 stalls,
                 reports_work=settings.reports_work,
                 may_wait=self._may_wait,
-                is_forwarded=getattr(settings.app, "is_proxy", False),
             )
         if settings.middleware is not None:
             serve = settings.middleware(serve)

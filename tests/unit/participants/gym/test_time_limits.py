@@ -19,7 +19,7 @@ from attrs import evolve
 from starlette.requests import Request
 from starlette.responses import Response
 
-from quiesce import FolderStore
+from quiesce import FolderStore, elapsed
 from quiesce.checks.in_process import InProcess
 from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.fsm.running.engine import SnapshotEngine
@@ -55,13 +55,13 @@ async def limited(task: dict[str, Any], http: httpx.AsyncClient) -> bool:
     """Make one call, and return whether it ended within the limit."""
     limits = {task["kind"]: task["limit_s"]}
     body = {"messages": [], "takes_s": task.get("takes_s", 10)}
-    began_s = time.monotonic() if "budget" in limits else 0
+    began_s = elapsed()
     try:
         async with asyncio.timeout(limits.get("own")):
             await http.post(task["url"], json=body, timeout=limits.get("client"))
     except (TimeoutError, httpx.TimeoutException):
         return False
-    return "budget" not in limits or time.monotonic() - began_s < task["limit_s"]
+    return "budget" not in limits or elapsed() - began_s < task["limit_s"]
 
 
 async def with_heartbeat(task: dict[str, Any], http: httpx.AsyncClient) -> bool:
@@ -159,7 +159,7 @@ async def test_a_codecs_time_does_not_count(tmp_path, codec_class, kind, limit_s
 
 @KINDS
 @pytest.mark.parametrize("codec", [BlockingCodec, MixedCodec])
-async def test_a_call_that_another_sessions_export_stalls_is_marked(tmp_path, kind, codec) -> None:
+async def test_another_sessions_export_is_not_charged_to_a_call(tmp_path, kind, codec) -> None:
     async def loop(task: Any, http: httpx.AsyncClient) -> list[bool]:
         return [await limited(task, http) for _ in range(task["calls"])]
 
@@ -168,7 +168,7 @@ async def test_a_call_that_another_sessions_export_stalls_is_marked(tmp_path, ki
     other = job.start("p1_g0", task=task | {"calls": 2, "takes_s": 1})
     reply = await job.run(task=task | {"calls": 1})
     await other
-    assert (reply.result, list(reply.resumptions)) == ([True], ["uncertain_times"])
+    assert (reply.result, list(reply.resumptions)) == ([True], [])
 
 
 class StallingCodec(Counter):
@@ -199,7 +199,6 @@ async def test_a_stall_does_not_charge_a_hold_to_a_call_that_may_wait_for_others
     await hold(job, 20)
     reply = reply_of(await run)
     assert reply.result is in_time
-    assert not in_time or "uncertain_times" in reply.resumptions
 
 
 async def test_a_stall_during_a_save_is_left_out_once(tmp_path) -> None:
@@ -219,16 +218,6 @@ async def test_a_stall_during_a_save_is_left_out_once(tmp_path) -> None:
     await job.release(fence(1))
     reply = reply_of(await run)
     await other
-    assert (reply.result, list(reply.resumptions)) == (True, ["uncertain_times"])
-
-
-async def test_a_short_hold_just_after_a_stall_leaves_no_doubt(tmp_path) -> None:
-    job = job_with_codec(tmp_path, twice_if_other, StallingCodec(), reports_work=False)
-    await job.start("p1_g0", task=OTHER_TASK)
-    run = job.start(task={"url": TOOL, "kind": "budget", "limit_s": 11})
-    await asyncio.sleep(2)
-    await hold(job, 0.02)
-    reply = reply_of(await run)
     assert (reply.result, list(reply.resumptions)) == (True, [])
 
 
@@ -246,29 +235,6 @@ async def test_an_update_that_holds_a_stalled_tool_is_left_out_once(tmp_path) ->
     async with job.engine.paused("weights", generations="abort"):
         await asyncio.sleep(30)
     assert reply_of(await run).result is False
-
-
-@pytest.mark.parametrize(("limit_s", "is_marked"), [(20.25, True), (22, False)])
-async def test_a_restored_run_still_doubts_the_time_of_a_stalled_call(
-    tmp_path, limit_s, is_marked
-) -> None:
-    async def loop(task: Any, http: httpx.AsyncClient) -> bool:
-        async with asyncio.timeout(limit_s):
-            for url in (TOOL, TOOL if "is_other" in task else MODEL):
-                await http.post(url, json={"messages": [], **task}, timeout=None)
-        return True
-
-    task = {"url": TOOL, "takes_s": 10.5}
-    first, run = await stalled_call(tmp_path, loop, task)
-    await asyncio.sleep(12)
-    saved = await first.save(fence(1), drain="none")
-    await first.release(fence(1))
-    second = job_with_codec(tmp_path, loop, StallingCodec())
-    assert ("uncertain_times" in reply_of(await run).resumptions) is is_marked
-    await second.stage(restore := fence(1, incarnation=2), *saved)
-    await second.release(restore)
-    reply = await second.run(task=task, incarnation=2, attempt_index=1, expect="continuation")
-    assert (reply.result, "uncertain_times" in reply.resumptions) == (True, is_marked)
 
 
 @LIMITS
@@ -507,7 +473,7 @@ async def test_a_judge_that_waits_for_a_held_rollout_is_not_charged_the_hold(tmp
 
 @KINDS
 @pytest.mark.parametrize(("limit_s", "in_time"), [(9, False), (60, True)])
-async def test_a_limit_that_a_judge_may_have_missed_for_a_held_rollout_is_marked(
+async def test_a_judge_that_really_waits_for_a_held_rollout_counts_that_wait(
     tmp_path, kind, limit_s, in_time
 ) -> None:
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> bool:
@@ -520,7 +486,6 @@ async def test_a_limit_that_a_judge_may_have_missed_for_a_held_rollout_is_marked
     await hold(job, 20)
     first, second = [reply_of(await run) for run in runs]
     assert (first.result, second.result, second.resumptions) == (in_time, True, {})
-    assert ("uncertain_times" in first.resumptions) == (kind == "budget" or not in_time)
 
 
 @LIMITS
@@ -726,8 +691,8 @@ async def test_a_limit_expires_although_other_rollouts_are_always_delayed(tmp_pa
     await asyncio.wait(others)
 
 
-@pytest.mark.parametrize(("in_step", "clock"), [(True, "active"), (False, "real")])
-async def test_restored_and_new_rollouts_share_a_rate_limiter(tmp_path, in_step, clock):
+@pytest.mark.parametrize("in_step", [True, False])
+async def test_restored_and_new_rollouts_share_a_rate_limiter(tmp_path, in_step):
     def new_job() -> Any:
         limiter = SimpleNamespace(next_s=0.0)
 
@@ -742,7 +707,7 @@ async def test_restored_and_new_rollouts_share_a_rate_limiter(tmp_path, in_step,
                     await (step(take_permit) if in_step else take_permit)()
                     await http.post(MODEL, json={"messages": []})
 
-        return job_with(tmp_path, loop, clock=clock)
+        return job_with(tmp_path, loop)
 
     first = new_job()
     run = first.start(task={})

@@ -25,13 +25,13 @@ def body(text):
     return {"messages": [{"role": "user", "content": text}]}
 
 
-async def play(root, new_loop, crashes, unit_s=1.0):
+async def play(root, new_loop, crashes, unit_s=1.0, **agent):
     """Crash after each of these numbers of replies. Return the responses, and the model's calls."""
     root.mkdir()
     asked, saved = Counter(), None
     expect = {name: {} for name in ROLLOUTS}
     for life, replies in enumerate([*crashes, None]):
-        world = GymHarness(root, new_loop(), slow_model(unit_s))
+        world = GymHarness(root, new_loop(), slow_model(unit_s), agent=agent)
         if saved:
             await world.stage(fence(1, life + 1), *saved)
             await world.release(fence(1, life + 1))

@@ -37,8 +37,9 @@ class Crashes:
 
     new_model = staticmethod(numbering_model)
 
-    def __init__(self, root, agent, *after_s, kind=PROCESS, replay_effects=False, **tools):
-        self._replay_effects = replay_effects
+    def __init__(self, root, agent, *after_s, kind=PROCESS, down_s=0, options=(), **tools):
+        self._down_s = down_s
+        self._options = dict(options)
         self._agent = agent
         self._kind = kind
         self._rows = {}
@@ -59,8 +60,8 @@ class Crashes:
         is_unsaved = tools == {"codec": None}
         agent = {
             "keep_replies": True,
-            "replay_effects": self._replay_effects,
             "unsaved_tools": frozenset({"tools"} if is_unsaved else ()),
+            **self._options,
         }
         for life, limit_s in enumerate([*after_s, None]):
             model = self.new_model(self.prompts)
@@ -84,6 +85,7 @@ class Crashes:
                 server.activate(life + 2)
             await world.release(fence(2, life + 1))
             await run
+            await asyncio.sleep(self._down_s)
         self.took_s = asyncio.get_running_loop().time() - began_s
         self.response = run.result()
         self.applied = len(world.counter.applied)

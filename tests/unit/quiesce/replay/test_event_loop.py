@@ -19,7 +19,7 @@ from tests.unit.quiesce.replay.support import run
 class Opened:
     """A gate that is open."""
 
-    holds_replies = False
+    holds_replies = holds_runs = False
 
 
 def scheduler() -> Scheduler:

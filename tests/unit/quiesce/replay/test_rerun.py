@@ -43,11 +43,11 @@ def saying(*prompts_by_life):
         *((kind, ["ran_again", "repeated_effects"]) for kind in (PROCESS, CONNECTION, NEW_PATH)),
     ],
 )
-def test_equal_requests_get_their_saved_replies_at_once(tmp_path, kind, marks):
+def test_equal_requests_get_their_saved_replies(tmp_path, kind, marks):
     played = Crashes(tmp_path, saying("aaba", "aaba"), 35, kind=kind)
     assert played.reply.result == played.tokens == [0, 1, 2, 3]
     assert played.reply.resumptions == dict.fromkeys(["restored", "regenerated", *marks], (3,))
-    assert played.took_s < 2 * MODEL_S
+    assert played.took_s == pytest.approx((4 if kind == CONNECTION else 1) * MODEL_S, abs=1)
 
 
 @pytest.mark.parametrize("kind", [PROCESS, None])
@@ -56,7 +56,7 @@ def test_a_run_continues_live_from_its_first_difference(tmp_path, kind, prompts,
     played = Crashes(tmp_path, saying("abcd", prompts), 35, kind=kind)
     assert played.reply.result == played.tokens == replies
     assert played.reply.resumptions["went_back"] == (1,)
-    assert set(played.reply.resumptions.values()) == {(1,)}
+    assert set(itertools.chain(*played.reply.resumptions.values())) == {1}
 
 
 LANES = st.lists(st.text("abc", max_size=4), min_size=1, max_size=2)
@@ -165,6 +165,7 @@ def test_a_saved_reply_does_not_use_up_the_time_limit_of_live_work(tmp_path):
         loop = asyncio.get_running_loop()
         ended = asyncio.Event()
         loop.real_call_at(loop.real_time() + 2, ended.set)
+        current_run().processes.add(ended, ended.is_set)
         await asyncio.gather(chat(http, "a"), asyncio.wait_for(ended.wait(), 3))
         await chat(http, "b")
 
@@ -201,8 +202,8 @@ def test_a_crash_is_no_second_chance(tmp_path, kind, is_step):
 
     Crashes(tmp_path, agent, 25, kind=kind)
     assert games[0] != games[1]
-    assert games[2:] == games[:2]
-    assert len(set(ids)) == 4
+    assert games[-2:] == games[:2]
+    assert len(set(ids)) == len(ids) >= 4
 
 
 def test_a_debug_file_beside_an_id_in_the_prompt_costs_no_turn(tmp_path, monkeypatch):
@@ -231,9 +232,9 @@ def test_a_folder_from_after_the_last_save_is_not_found_again(tmp_path):
 @pytest.mark.parametrize("kind", [PROCESS, NEW_PATH])
 def test_replay_effects_keeps_the_replies_to_prompts_with_ids(tmp_path, kind):
     async def agent(http, life):
-        return [await chat(http, (uuid.uuid4(), time.time())) for _ in range(3)]
+        return [await chat(http, uuid.uuid4()) for _ in range(3)]
 
-    played = Crashes(tmp_path, agent, 25, kind=kind, replay_effects=True)
+    played = Crashes(tmp_path, agent, 25, kind=kind, options={"replay_effects": True})
     assert played.tokens == [0, 1, 2]
     assert played.reply.resumptions.keys() == {"restored", "regenerated", "repeated_effects"}
 

@@ -1,22 +1,14 @@
 """A thread's clock gives real readings, and a replay repeats each at its own place."""
 
-import asyncio
 import itertools
-import json
 import sys
-import time
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce.checks import virtual_time
-from quiesce.replay.thread_clock import MAX_READINGS, ReadingCount, ThreadClock
-from quiesce.servers.agent import runs
+from quiesce.replay.thread_clock import ReadingCount, ThreadClock
 from quiesce.storage.journal.journal import Beginning, Reads, reads_since, reads_then
 from quiesce.storage.journal.readings import ReadingsWriter, readings_before, readings_in
-from tests.gym_world import GymHarness
-from tests.unit.quiesce.replay.crashing import MODEL_S, Crashes, chat
 
 TIMES = st.integers(-(2**62), 2**62)
 READINGS = st.lists(st.tuples(TIMES, st.sampled_from(["a.b.c", "1.2.3", "0.0.0"]), TIMES))
@@ -89,49 +81,3 @@ def test_readings_that_a_replay_has_skipped_are_not_given_later():
 def test_the_stepped_clock_of_older_journals_is_repeated_and_then_left():
     clock = clock_of(7, Reads(4, ((3, 50_000, 50_007),)))
     assert [now(clock) for _ in range(5)] == [1000, 2000, 50_000_000, 50_001_000, 50_001_007]
-
-
-@pytest.mark.parametrize("in_thread", [False, True])
-async def test_readings_beyond_the_limit_are_real_and_leave_a_small_journal(tmp_path, in_thread):
-    def count_wrong():
-        wrong = 0
-        for _ in range(MAX_READINGS):  # Each round has two.
-            outer_ns = time.clock_gettime_ns(time.CLOCK_MONOTONIC)
-            began_ns = time.perf_counter_ns()
-            inner_ns = time.clock_gettime_ns(time.CLOCK_MONOTONIC)
-            inner_ns = time.clock_gettime_ns(time.CLOCK_MONOTONIC) - inner_ns
-            took_ns = time.perf_counter_ns() - began_ns
-            wrong += (
-                not inner_ns <= took_ns <= time.clock_gettime_ns(time.CLOCK_MONOTONIC) - outer_ns
-            )
-        return wrong
-
-    async def loop(task, http):
-        return await asyncio.to_thread(count_wrong) if in_thread else count_wrong()
-
-    reply = await GymHarness(tmp_path, loop).run(with_journal=True)
-    assert reply.result == 0
-    assert len(json.dumps(reply.journal)) < 2000
-
-
-def test_a_rollout_with_too_many_readings_runs_again_on_its_replies(tmp_path):
-    async def agent(http, life):
-        began_s = min(time.time() for _ in range(MAX_READINGS + 1))
-        return [await chat(http, turn) for turn in range(3)], time.time() - began_s
-
-    played = Crashes(tmp_path, agent, 2.5 * MODEL_S, kind=None)
-    assert played.reply.result == [[0, 1, 2], pytest.approx(3 * MODEL_S, abs=1)]
-    assert played.reply.resumptions["ran_again"] == (2,)
-
-
-@pytest.mark.parametrize(("lag_s", "warnings"), [(59, 0), (61, 1)])
-def test_a_long_lag_is_reported_with_the_option(tmp_path, monkeypatch, caplog, lag_s, warnings):
-    async def loop(task, http):
-        monkeypatch.setattr(runs, "wall_us", lambda: time.time_ns() // 1000 + lag_s * 10**6)
-
-    async def main():
-        return await GymHarness(tmp_path, loop).run()
-
-    runs._warn_of_lag.cache_clear()
-    assert virtual_time.run(main()).clock_lag_s == lag_s
-    assert caplog.text.count('clock="real"') == warnings

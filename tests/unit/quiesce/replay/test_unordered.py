@@ -16,6 +16,7 @@ import anyio
 import httpx
 import pytest
 
+from quiesce import elapsed
 from quiesce.checks import virtual_time
 from quiesce.checks.replay_check import containment
 from quiesce.gym import step
@@ -91,9 +92,9 @@ SLOTS = {
 
 async def ask(slots, http, text):
     async with slots, asyncio.timeout(LIMIT_S):
-        began_s = time.monotonic()
+        began_s = elapsed()
         reply = await http.post(CHAT, json=body(text))
-        assert time.monotonic() - began_s < LIMIT_S
+        assert elapsed() - began_s < LIMIT_S
     return text_of(reply)
 
 
@@ -202,7 +203,10 @@ def test_rollouts_that_share_a_rate_limiter_continue(tmp_path, agent):
         return lambda task, http: agent(limiter, http, task["name"])
 
     expected, calls = virtual_time.run(play(tmp_path / "calm", new_loop, []))
-    responses, asked = virtual_time.run(play(tmp_path / "job", new_loop, [calls.total() // 2]))
+    crashes = [calls.total() // 2]
+    responses, asked = virtual_time.run(
+        play(tmp_path / "job", new_loop, crashes, keep_replies=True)
+    )
     assert (results(responses), asked) == (results(expected), calls)
 
 

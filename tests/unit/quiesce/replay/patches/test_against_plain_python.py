@@ -118,7 +118,7 @@ def subclass_of_datetime():
             self.mark = 7
             return self
 
-    return [(each.mark, each.tzinfo) for each in (Marked.now(), Marked.utcnow(), Marked.today())]
+    return [(each.mark, each.tzinfo) for each in (Marked.now(), Marked.today())]
 
 
 def as_completed_of_a_coroutine():
@@ -165,7 +165,7 @@ def threads():
                 ("uuid1", "UUID"),
             ],
         ),
-        (subclass_of_datetime, [(7, None)] * 3),
+        (subclass_of_datetime, [(7, None)] * 2),
         (as_completed_of_a_coroutine, True),
         (alarm_that_is_cancelled, (0, True, (0.0, 0.0))),
         (

@@ -7,7 +7,6 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 
 from quiesce.checks.in_process import InProcess
-from quiesce.replay.context import current_run
 from tests.gym_world import GymHarness
 
 URL = "http://tools/game/step"
@@ -39,19 +38,3 @@ async def test_a_cookie_for_the_servers_own_address_is_sent_back(tmp_path, loop,
     world.agent._router.urls["tools"] = httpx.URL("https://env.example/v2/")
     world.agent._router.transports["tools"] = InProcess(game)
     assert (await world.run()).result == [1, 2, 3]
-
-
-async def test_a_response_without_cookies_reads_the_clock_as_the_cookie_jar_would(tmp_path):
-    """Journals from earlier releases depend on the cookie jar reading the clock."""
-
-    async def loop(task, http):
-        response = await http.post("http://tools/add", json={"n": 1})
-        readings = current_run().readings
-        counts = []
-        for extract in (httpx.Cookies.extract_cookies, httpx.Cookies.extract_cookies.__wrapped__):
-            before = readings.made
-            extract(http.cookies, response)
-            counts.append(readings.made - before)
-        return counts
-
-    assert (await GymHarness(tmp_path, loop).run()).result == [1, 1]

@@ -792,7 +792,7 @@ def test_a_rerun_reaches_the_fallback_for_a_judge_that_is_still_out(tmp_path):
     assert virtual_time.run(main())["result"] == [200, 503, 200, 200]
 
 
-def test_a_saved_hedge_costs_one_wait_for_a_judge_that_has_gone_down(tmp_path):
+def test_a_call_that_lost_to_its_hedge_loses_again_and_costs_no_wait(tmp_path):
     errors = {"c": NO_CREDIT}
 
     async def loop(_, http):
@@ -830,7 +830,7 @@ def test_a_saved_hedge_costs_one_wait_for_a_judge_that_has_gone_down(tmp_path):
 
     result, waited_s = virtual_time.run(main())
     assert result == [200, 200]
-    assert waited_s // withholding.FIRST_PATIENCE_S == 1
+    assert waited_s < withholding.FIRST_PATIENCE_S
 
 
 def test_all_waits_for_an_unsaved_tool_count_towards_its_repair(tmp_path, monkeypatch):
