@@ -170,7 +170,7 @@ class Rollout:
 
     @property
     def repeated_effects(self) -> bool:
-        """Whether it may have run a command or written a file twice, which can change a reward."""
+        """Whether it may have run a command or written a file twice, as a plain restart does."""
         return bool(self.packed_row.get("repeated_effects_at"))
 
     @property
@@ -205,14 +205,13 @@ class Rollout:
 
     @property
     def clock_lag_s(self) -> int:
-        """How far its date was behind the true one at its end, after pauses and downtime."""
+        """How far its date was behind the true one at its end, as in a fork or a rescoring."""
         return int(self.packed_row.get("clock_lag_s", 0))
 
     @property
     def doubtful(self) -> bool:
         """Whether its tokens or its reward may be wrong. Leave such a rollout out of a batch."""
-        is_uncertain = self.uncertain_turns or self.uncertain_times or self.uncertain_session
-        return is_uncertain or self.repeated_effects
+        return self.uncertain_turns or self.uncertain_times or self.uncertain_session
 
 
 Group = list[Rollout]

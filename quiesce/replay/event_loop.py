@@ -14,7 +14,7 @@ import operator
 import sys
 import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Generator, Iterable, Sequence
+from collections.abc import Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
 from time import monotonic_ns  # the real one: patches leave this package alone
@@ -382,17 +382,6 @@ async def let_others_run() -> None:
     scheduler = CURRENT.get()
     if scheduler is not None and scheduler.loop.is_this_thread():
         await scheduler.loop.yield_to_other_runs(scheduler)
-
-
-async def yielding_chunks(pieces: Iterable[bytes]) -> AsyncIterator[bytes]:
-    """Yield the pieces of a buffered reply, letting other runs proceed at intervals."""
-    yielded_bytes = 0
-    for piece in pieces:
-        yield piece
-        yielded_bytes += len(piece)
-        if yielded_bytes >= YIELD_EVERY_BYTES:
-            yielded_bytes = 0
-            await let_others_run()
 
 
 class RunAwareLoop(RunAwareMixin, asyncio.SelectorEventLoop):

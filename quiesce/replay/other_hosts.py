@@ -17,6 +17,7 @@ from typing import Any, Protocol
 import httpx
 from attrs import evolve
 
+from quiesce.models.apis.sse import is_stream
 from quiesce.replay.context import submit_to_loop
 from quiesce.replay.patches.replacing import report_unknown_address
 from quiesce.replay.scheduler import Scheduler
@@ -25,7 +26,7 @@ from quiesce.storage.journal.journal import Failure, Journal
 from quiesce.storage.journal.url_keys import converted
 from quiesce.util.json_values import json_of, mapping
 from quiesce.util.logs import logger
-from quiesce.util.reply import Reply
+from quiesce.util.reply import Reply, reply_headers
 
 log = logger("quiesce.gym.agent")
 
@@ -40,12 +41,14 @@ _AMBIGUOUS_ROUTE = re.compile(
     r"/(completions|embeddings|responses|v1/messages(/count_tokens)?|api/(chat|generate|embed))/?$"
 )
 _LONG_WORD = re.compile(rb"(?<=[/_-])[A-Za-z0-9]{16,}|[0-9a-f-]{36}")
+# Gets the head of an event stream with each piece, in any thread. False says to stop reading.
+OnPiece = Callable[[Reply, bytes], bool]
 
 
 class Sender(Protocol):
     """Sends one request with the settings of the client that made it."""
 
-    async def send(self) -> Reply | Failure:
+    async def send(self, on_piece: OnPiece | None = None) -> Reply | Failure:
         """Send the request once. This is called on the server's event loop, outside the run."""
 
     def with_body(self, body: bytes) -> Sender:
@@ -111,16 +114,34 @@ def _announce(server: str) -> None:
     )
 
 
-async def send(request: httpx.Request) -> Reply | Failure:
+async def send(request: httpx.Request, on_piece: OnPiece | None = None) -> Reply | Failure:
     """Send a request through its `Sender`, and mask its keys if an error quotes them."""
     sender: Sender = request.extensions[SENDER]
-    outcome = await sender.send()
+    outcome = await sender.send(on_piece)
     if outcome.good:
         return outcome
     masked = functools.partial(without_keys, request)
     if isinstance(outcome, Failure):
         return evolve(outcome, message=masked(outcome.message))
     return converted(outcome, masked)
+
+
+class Body:
+    """Collects a response, and passes its pieces on if it is an event stream."""
+
+    def __init__(self, status: int, headers: Any, on_piece: OnPiece | None) -> None:
+        self._head = Reply(status, reply_headers(headers), b"")
+        is_live = status == httpx.codes.OK and is_stream(dict(self._head.headers))
+        self._on_piece = on_piece if is_live else None
+        self._pieces: list[bytes] = []
+
+    def add(self, piece: bytes) -> bool:
+        """Return whether to go on reading."""
+        self._pieces.append(piece)
+        return self._on_piece is None or self._on_piece(self._head, piece)
+
+    def reply(self) -> Reply:
+        return evolve(self._head, body=b"".join(self._pieces))
 
 
 def without_keys(request: httpx.Request, text: str) -> str:

@@ -279,6 +279,16 @@ class RunClock(WorkClock):
             finally:
                 del self._early_replies[number]
 
+    def reach(self, number: int) -> None:
+        """Continue from the time of a call's piece, once the loop has reacted to that."""
+        if number in self.calls and self.is_live:
+            self._is_delivering = True
+            self.reset(max(self._seen_s, self.calls[number].at_s))
+
+    @property
+    def is_live(self) -> bool:
+        return self._watch.is_running and not self._is_over
+
     def close_call(self, number: int, *, is_delivered: bool) -> None:
         self._is_delivering |= is_delivered and number in self.calls and not self._is_over
         super().close_call(number, is_delivered=is_delivered)

@@ -14,6 +14,7 @@ import os
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import Context
+from functools import partial
 from random import Random
 from threading import get_ident
 from time import sleep  # the real one: patches leave this package alone
@@ -54,6 +55,7 @@ from quiesce.storage.journal.credentials import recorded_route
 from quiesce.storage.journal.journal import (
     JOB_EVENT,
     NO_READS,
+    PIECE,
     REPLY,
     TIMER,
     WAKE_UP,
@@ -91,6 +93,7 @@ _UNFINISHED: weakref.WeakSet[Scheduler] = weakref.WeakSet()
 _WARNED: weakref.WeakKeyDictionary[Any, set[Unrecorded]] = weakref.WeakKeyDictionary()  # by loop
 MAX_WARNINGS = 3  # of each kind, because every rollout may name another path
 MAIN = "main"
+OF_CALLS = REPLY, PIECE
 Outcome = Reply | Failure | BaseException
 
 
@@ -182,11 +185,13 @@ class PendingEvent:
         key: The event's kind and number, as in `Event.key`.
         deliver: Delivers the event.
         is_obsolete: Returns True if nothing waits for the event any more.
+        size: As in `Event`.
     """
 
     key: tuple[str, int]
     deliver: Callable[[], None]
     is_obsolete: Callable[[], bool]
+    size: int = 0
 
 
 class RunGate(Protocol):
@@ -509,7 +514,8 @@ class Scheduler(RunState):
     def _handle_idle(self) -> None:
         """Handle the run becoming idle: deliver its next event, then call `on_idle`."""
         is_delivered = not any(
-            event.key[0] in (TIMER, REPLY) and not event.is_obsolete() for event in self._pending
+            event.key[0] in (TIMER, *OF_CALLS) and not event.is_obsolete()
+            for event in self._pending
         )
         self.clock.note_idle()
         self._deliver_next()
@@ -537,7 +543,7 @@ class Scheduler(RunState):
         self._pending = [
             pending_event for pending_event in self._pending if not pending_event.is_obsolete()
         ]
-        free = [it for it in self._pending if not (holds_replies and it.key[0] == REPLY)]
+        free = [it for it in self._pending if not (holds_replies and it.key[0] in OF_CALLS)]
         pending_event = self.loop.choose_event(free, self) if free else None
         if pending_event is not None:
             self._pending.remove(pending_event)
@@ -547,7 +553,7 @@ class Scheduler(RunState):
             timer = self.clock.timers.get(number) if kind == TIMER else None
             self.note_work()
             times = self.clock.stamp(timer)
-            event = Event(kind, number, self.journal.reached, *times)
+            event = Event(kind, number, self.journal.reached, *times, pending_event.size)
             self.journal.record_event(event)
             self._deliver(pending_event, event)
 
@@ -923,14 +929,13 @@ class Scheduler(RunState):
 
     def enqueue_outcome(self, number: int, outcome: Outcome) -> None:
         """Queue a call's outcome for delivery, unless the loop has already seen it time out."""
-        reply = self._replies.get(number)
-        if reply is None:
+        if number not in self._replies:
             return
 
         def deliver() -> None:
             """Resolve the call's future with its outcome, unless it is already done."""
-            self._replies.pop(number, None)
-            if reply.done():
+            reply = self._replies.pop(number, None)
+            if reply is None or reply.done():
                 return
             entry = self.journal.entry(number)
             self.subtasks.end_call(number, is_turn=entry.committed, is_untrained=entry.no_turn)
@@ -939,7 +944,37 @@ class Scheduler(RunState):
             else:
                 reply.set_result(outcome)
 
-        self.enqueue(REPLY, number, deliver, reply.done)
+        self.enqueue(REPLY, number, deliver, partial(self._is_unwanted, number))
+
+    def _is_unwanted(self, number: int) -> bool:
+        return number not in self._replies or self._replies[number].done()
+
+    def enqueue_piece(
+        self, number: int, size: int, release: Callable[[int], None], *, is_saved: bool = False
+    ) -> None:
+        """Queue a call of `release(size)`. A new piece replaces one that is still pending."""
+        is_unwanted = partial(self._is_unwanted, number)
+        if self.over or is_unwanted():
+            return
+
+        def deliver() -> None:
+            if not is_unwanted():
+                release(size)
+
+        if not is_saved:
+            self.drop_piece(number)
+        self._pending.append(PendingEvent((PIECE, number), deliver, is_unwanted, size))
+        self.mark_active()
+
+    def drop_piece(self, number: int) -> None:
+        self._pending = [pending for pending in self._pending if pending.key != (PIECE, number)]
+
+    def begin_stream(self, number: int, stream: object) -> asyncio.Future[Any]:
+        """Give a call's caller this stream, and return the future that now gets its outcome."""
+        self._replies[number].set_result(stream)
+        # `create_future` would number it, but a replay may deliver the reply whole.
+        outcome = self._replies[number] = asyncio.Future[Any](loop=self.loop)
+        return outcome
 
     # -- scheduling the run's callbacks --------------------------------------------------------
 

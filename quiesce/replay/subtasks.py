@@ -346,7 +346,6 @@ class Subtasks:
 
     Attributes:
         with_turns: Those that have received a turn, except the agent's own task.
-        unread_streams: The streamed turns that it has begun to read, but not to their end.
         has_called_model: Whether the run has made a model call that was, or could become, a turn.
         has_served_peer: Whether it has passed another run a value that may be a model's reply.
         has_reply_of_peer: Whether it has received such a value.
@@ -376,7 +375,6 @@ class Subtasks:
     def __init__(self) -> None:
         self.root = Subtask("agent")
         self.with_turns: dict[Subtask, None] = {}
-        self.unread_streams: dict[object, None] = {}
         self._submitters: dict[object, Subtask] = {}
         self.has_served_peer = False
         self.was_served_by_peer = False
@@ -394,7 +392,7 @@ class Subtasks:
     def has_unread_reply(self) -> bool:
         has_moved_on = any(each.acted_on > since for each, since in self._suspects.items())
         is_unread = any(each.is_unread for each in self.with_turns)
-        return self._has_late_turn or has_moved_on or is_unread or bool(self.unread_streams)
+        return self._has_late_turn or has_moved_on or is_unread
 
     def executing(self) -> Subtask:
         """Return the subtask of this run on whose behalf the caller executes."""

@@ -14,6 +14,8 @@ from bisect import bisect_left
 from collections.abc import Collection, Sequence
 from contextvars import ContextVar
 
+from msgspec import structs
+
 from quiesce.replay.run_clock import RunClock, Timer
 from quiesce.storage.journal.journal import (
     REPLY,
@@ -199,7 +201,8 @@ class UnorderedReplay:
             return None
         at_us = self._clock.elapsed_us() + saved.at_us - self._before_us(position)
         if saved.kind != TIMER:
-            return self._event(*saved.key, at_us) if saved.key in arrived else None
+            event = structs.replace(self._event(*saved.key, at_us), size=saved.size)
+            return event if saved.key in arrived else None
         timer = min(self._clock.timers.values(), key=Timer.when, default=None)
         if timer is not None and (is_due(timer, at_us) or self.awaits_abandoned_call):
             return self._event(TIMER, timer.number, at_us)

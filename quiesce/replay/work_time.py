@@ -206,6 +206,8 @@ class OpenCall:
         self.is_finished = False
         self.has_reports = False
         self.has_sent_piece = False  # of a stream, in its last try
+        self.is_read_live = False  # whether its agent gets each piece as it arrives
+        self.awaits_reader = False
         self.last_try = Work(0.0, 0.0)
         self._holds = holds
         self._on_change = on_change
@@ -236,7 +238,7 @@ class OpenCall:
     @property
     def estimate(self) -> Work:
         worked_s = self._watch.read_s()
-        return Work(worked_s, worked_s - self._received_s)
+        return Work(worked_s, 0.0 if self.awaits_reader else worked_s - self._received_s)
 
     def is_silent_for(self, limit_s: float) -> bool:
         """Return whether the server is known to have worked this long without sending anything."""
@@ -248,7 +250,7 @@ class OpenCall:
         if not self.is_finished:
             self._query = query
             self.has_reports = query is not None
-            self.has_sent_piece = False
+            self.has_sent_piece = self.awaits_reader = False
             self._head_s = 0.0
             self._sent_s = self._holds.real_s()
             self._adopt(Work(0.0, 0.0))
@@ -259,6 +261,12 @@ class OpenCall:
         """Let nothing time out during this try before `query` has confirmed the estimate."""
         if not self.is_finished:
             self._query = query
+
+    def wait_for_reader(self) -> None:
+        """Let the call's time run on by itself, because its server now waits for the agent."""
+        self.awaits_reader = True
+        self._query = None
+        self._on_change()
 
     def begin_at(self, at_s: float) -> None:
         """Stop counting a wait that is charged, and let the call itself begin at this time."""
@@ -304,13 +312,17 @@ class OpenCall:
         """Stop counting. The try's time is charged only if `finish` follows."""
         if not self._watch.is_running:
             return
-        self.last_try = reported or self._final_estimate()
+        self.last_try = self._at_most_estimate(reported) if reported else self._final_estimate()
         self._watch.run_if(False)
         self._adopt(Work(0.0, 0.0))
         self._query = None
         if self._querying is not None:
             self._querying.cancel()
             self._querying = None
+
+    def _at_most_estimate(self, work: Work) -> Work:
+        """Leave out what a stream's server has done in a hold, or its reader would see a gap."""
+        return Work(*map(min, work, self.estimate)) if self.is_read_live else work
 
     def _final_estimate(self) -> Work:
         took_s = self._holds.real_s() - self._sent_s
@@ -341,7 +353,8 @@ class OpenCall:
         work = await self._query()
         if work is None:
             self._query = None
-        else:
+        elif self._query is not None:
+            work = self._at_most_estimate(work)
             is_stalled = work.worked_s <= self._reported.worked_s
             self._adopt(work)
             if is_stalled:

@@ -40,6 +40,7 @@ _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", cty
 Kind = Literal["loop", "program", "local"]
 STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process
 REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
+PIECE = "piece"  # the event that gives the loop more of a streamed reply
 SHARED = "shared-"  # marks the key of a row that a fork copied from its parent: `child/shared-3`
 SUPPLIED = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
 MAX_QUOTED_CALLS = 16  # how many recent replies a request is searched for repeats of
@@ -174,14 +175,15 @@ class Event(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_field
     """One event that was delivered to the loop.
 
     Attributes:
-        kind: A call's reply, a timer firing, a message or result from a thread job, or a wake-up of
-            one of the loop's tasks from outside the run.
+        kind: A call's reply or a piece of it, a timer firing, a message or result from a thread
+            job, or a wake-up of one of the loop's tasks from outside the run.
         number: The number of that call, timer, job or task, or -1 if another run woke the loop.
         issued: How many calls the loop had made before the event.
         at_us: The run's monotonic time at delivery.
         wall_us: The run's wall-clock time at delivery.
         ahead_us: How far the clocks that the loop reads were ahead of those two, which its timers
             follow, and which leave out holds.
+        size: For a piece, how many bytes of its reply the loop has got in all.
     """
 
     kind: str
@@ -190,6 +192,7 @@ class Event(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_field
     at_us: int
     wall_us: int
     ahead_us: int = 0
+    size: int = 0
 
     @property
     def key(self) -> tuple[str, int]:
@@ -818,9 +821,13 @@ class Journal:
         self.version = next(_VERSIONS)  # the loop will read its clock again
 
     def record_event(self, event: Event) -> None:
-        """Record a new event."""
-        self._events.append(event)
-        self.delivered += 1
+        """Record a new event. Of consecutive pieces, only the first and the last are kept."""
+        before = self._events[-2:] if event.kind == PIECE else ()
+        if [(it.key, it.issued) for it in before] == [(event.key, event.issued)] * 2:
+            self._events[-1] = event
+        else:
+            self._events.append(event)
+            self.delivered += 1
         self.version = next(_VERSIONS)
 
     def replace_events(self, events: list[Event], renumber: Callable[[int], int]) -> None:

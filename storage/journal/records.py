@@ -54,7 +54,7 @@ def encode_journal(record: Record, *, binary: bool = False) -> dict[str, Any]:
         "kind": record.kind,
         "beginning": [begun.seed, begun.at_us, begun.wall_us],
         "entries": [_entry_record(entry, entries, binary) for entry in record.entries],
-        "events": [astuple(e) if e.ahead_us else astuple(e)[:-1] for e in record.events],
+        "events": list(map(_event_record, record.events)),
         "reads": {name: (reads.looks, reads.ticks) for name, reads in record.reads.items()},
         "addresses": [tuple(address) for address in record.addresses],
         **({"readings": readings} if readings else {}),
@@ -68,6 +68,12 @@ def encode_journal(record: Record, *, binary: bool = False) -> dict[str, Any]:
         **({"trained_models": record.trained_models} if record.trained_models else {}),
         **({"worked_ms": record.worked_ms} if record.worked_ms else {}),
     }
+
+
+def _event_record(event: Event) -> tuple[Any, ...]:
+    """Return an event's fields, without the last ones if those have their defaults."""
+    fields = astuple(event)
+    return fields if event.size else fields[: -1 if event.ahead_us else -2]
 
 
 def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[str, Any]:

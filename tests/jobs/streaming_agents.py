@@ -11,8 +11,8 @@ import httpx
 import urllib3
 
 
-def _url():
-    return f"{os.environ['MODEL_URL']}/v1/chat/completions"
+def _url(task):
+    return task.get("url") or f"{os.environ['MODEL_URL']}/v1/chat/completions"
 
 
 def _body(task):
@@ -26,7 +26,7 @@ def _is_last(line, task):
 
 
 async def _read_with(client, task):
-    async with client.stream("POST", _url(), json=_body(task)) as response:
+    async with client.stream("POST", _url(task), json=_body(task)) as response:
         async for line in response.aiter_lines():
             if _is_last(line, task):
                 break
@@ -38,31 +38,53 @@ async def with_httpx(task, _):
 
 
 async def with_aiohttp(task, _):
-    async with aiohttp.ClientSession() as session, session.post(_url(), json=_body(task)) as reply:
+    async with (
+        aiohttp.ClientSession() as session,
+        session.post(_url(task), json=_body(task)) as reply,
+    ):
         async for piece, _ in reply.content.iter_chunks():
             if _is_last(piece.decode(), task):
                 break
 
 
 def _with_blocking_httpx(task):
-    with httpx.stream("POST", _url(), json=_body(task), timeout=None) as response:
+    with httpx.stream("POST", _url(task), json=_body(task), timeout=None) as response:
         any(_is_last(line, task) for line in response.iter_lines())
 
 
 def _with_urllib(task):
     headers = {"content-type": "application/json"}
-    request = urllib.request.Request(_url(), json.dumps(_body(task)).encode(), headers)
+    request = urllib.request.Request(_url(task), json.dumps(_body(task)).encode(), headers)
     with urllib.request.urlopen(request) as response:
         any(_is_last(line.decode(), task) for line in response)
 
 
 def _with_urllib3(task):
     """Read 512 bytes at a time, as `iter_lines` of `requests` does."""
-    with urllib3.request("POST", _url(), json=_body(task), preload_content=False) as response:
+    with urllib3.request("POST", _url(task), json=_body(task), preload_content=False) as response:
         any(_is_last(piece.decode(), task) for piece in response.stream(512))
 
 
+async def with_open_connection(task, _):
+    url = httpx.URL(_url(task))
+    body = json.dumps(_body(task)).encode()
+    reader, writer = await asyncio.open_connection(url.host, url.port)
+    head = f"POST {url.path} HTTP/1.1\r\nhost: {url.netloc.decode()}\r\ncontent-length: {len(body)}"
+    writer.write(f"{head}\r\ncontent-type: application/json\r\n\r\n".encode() + body)
+    async for line in reader:
+        if _is_last(line.decode(), task):
+            break
+    writer.close()
+
+
+async def blocking_on_loop(task, _):
+    _with_blocking_httpx(task)
+
+
 CLIENTS = {
+    "open_connection": with_open_connection,
+    "blocking on the loop": blocking_on_loop,
+    "a thread's loop": lambda task, _: asyncio.to_thread(asyncio.run, with_httpx(task, None)),
     "http": lambda task, http: _read_with(http, task),
     "httpx": with_httpx,
     "aiohttp": with_aiohttp,

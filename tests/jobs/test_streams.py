@@ -1,6 +1,7 @@
-"""A streamed turn is trained on in full, so a row is marked if its agent had less of it (W14)."""
+"""Streams arrive as they are generated, and a turn has the tokens that its agent took (W14)."""
 
 import asyncio
+import contextlib
 import json
 
 import pytest
@@ -9,9 +10,10 @@ from starlette.responses import StreamingResponse
 from starlette.routing import Route
 
 from quiesce import Job
-from tests.jobs.model import served
+from tests.jobs.model import served, until
 from tests.jobs.streaming_agents import CLIENTS, reads_stream
 
+STALLED = set()
 READ_TIMEOUT_S = 7
 DELAYS_S = {"two waits": (4, 4), "late headers": (10, 0), "late piece": (1, 10)}
 
@@ -20,6 +22,16 @@ def event(letter):
     choice = {"index": 0, "delta": {"content": letter}, "token_ids": list(letter.encode())}
     choice["finish_reason"] = None if letter else "stop"
     return f"data: {json.dumps({'object': 'chat.completion.chunk', 'choices': [choice]})}\n\n"
+
+
+async def stall():
+    """Send only comments until the client leaves."""
+    STALLED.add(token := object())
+    try:
+        while True:
+            yield await asyncio.sleep(1, ":\n\n")
+    finally:
+        STALLED.remove(token)
 
 
 async def chat(request):
@@ -33,7 +45,10 @@ async def chat(request):
         await asyncio.sleep(first_piece_s)
         for letter in (*"abc", ""):
             yield event(letter)
-            await asyncio.sleep(600 * stalls)
+            if stalls:
+                async with contextlib.aclosing(stall()) as comments:
+                    async for comment in comments:
+                        yield comment
         yield "data: [DONE]\n\n"
 
     async def padded_json():
@@ -47,28 +62,46 @@ async def chat(request):
     return StreamingResponse(events(), media_type="text/event-stream")
 
 
+APP = Starlette(routes=[Route("/v1/chat/completions", chat, methods=["POST"])])
+
+
 @pytest.fixture
 def new_job(tmp_path, monkeypatch):
-    with served(Starlette(routes=[Route("/v1/chat/completions", chat, methods=["POST"])])) as url:
+    with served(APP) as url:
         monkeypatch.setenv("MODEL_URL", url)
         yield lambda **more: Job(tmp_path, agent=reads_stream, model=url, on_error="return", **more)
 
 
-async def test_a_stream_that_is_closed_before_its_last_text_is_marked(new_job):
-    tasks = [{"client": it, "prompt": "go", "until": until} for it in CLIENTS for until in "bcz"]
+def trained_text(rollout):
+    return bytes(rollout.packed_row["token_ids"]).decode()
+
+
+async def test_a_turn_has_the_tokens_that_its_agent_has_read(new_job):
+    tasks = [{"client": it, "prompt": "go", "until": at} for it in CLIENTS for at in "bcz"]
     async with new_job() as job:
         groups = await job.play(1, tasks)
-    marks = [(one.task["client"], one.error or one.uncertain_turns) for [one] in groups]
-    assert marks == [(task["client"], task["until"] == "b") for task in tasks]
+    seen = [(one.task["client"], one.error or trained_text(one), one.doubtful) for [one] in groups]
+    assert seen == [(it["client"], "ab" if it["until"] == "b" else "abc", False) for it in tasks]
 
 
-@pytest.mark.parametrize("is_agents_limit", [True, False])
-async def test_a_stream_that_the_agent_gives_up_midway_is_marked(new_job, is_agents_limit):
-    task = {"client": "httpx", "prompt": "stall", "until": "z"}
-    task["limit_s"] = 5 if is_agents_limit else None
-    async with new_job(timeout_s=None if is_agents_limit else 5) as job:
+@pytest.mark.parametrize("to_judge", [False, True])
+async def test_a_piece_arrives_at_once_and_a_close_reaches_the_server(new_job, to_judge):
+    # The own connection of a socket-based client gives a judge's reply whole.
+    clients = ["httpx", "aiohttp", "blocking httpx"] if to_judge else list(CLIENTS)
+    with served(APP) as judge:
+        url = {"url": f"{judge}/v1/chat/completions"} if to_judge else {}
+        tasks = [{"client": it, "prompt": "stall", "until": "a", **url} for it in clients]
+        async with new_job() as job:
+            groups = await job.play(1, tasks)
+            await until(lambda: not STALLED)
+    assert [(one.error, one.turns) for [one] in groups] == [(None, not to_judge)] * len(tasks)
+
+
+async def test_a_stream_that_the_agent_gives_up_midway_is_a_turn_up_to_there(new_job):
+    task = {"client": "httpx", "prompt": "stall", "until": "z", "limit_s": 5}
+    async with new_job() as job:
         [[rollout]] = await job.play(1, [task])
-    assert (not rollout.error, rollout.uncertain_turns) == (is_agents_limit, is_agents_limit)
+    assert (rollout.error, trained_text(rollout), rollout.doubtful) == (None, "a", False)
 
 
 @pytest.mark.parametrize("streams", [True, False])

@@ -62,6 +62,7 @@ SAMPLING_REFUSED = "x-quiesce-sampling-refused"  # in a reply: our sampling has 
 STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, comma-separated
 # A route of policy servers. It cancels the model call that the request's headers identify.
 ABANDON = "/x-quiesce/abandon"
+TAKE = "/x-quiesce/take"  # says how much of a live stream the agent has taken (W14)
 TRIAL = "/x-quiesce/trial"  # at a policy server: lets one suspect call of a job be sent at a time
 IMAGES = "/x-quiesce/images"  # at a policy server: the images that a rollout's rows omit
 

@@ -202,7 +202,11 @@ class _StoppingPolicy:
         headers = dict(scope.get("headers", ()))
         call = headers.get(wire.CALL.encode())
         rollout_id = headers.get(wire.ROLLOUT.encode(), b"").decode()
-        if not (call and rollout_id) or scope["path"] in (wire.ABANDON, work_reports.ROUTE):
+        if not (call and rollout_id) or scope["path"] in (
+            wire.ABANDON,
+            wire.TAKE,
+            work_reports.ROUTE,
+        ):
             _TURN.set(None)
             await self._app(scope, receive, send)
             return

@@ -18,6 +18,9 @@ from quiesce.util.json_values import json_of
 _BOUNDARY = re.compile(rb"\n\n|\r\r\n?|\n\r(?:\n|(?=.))")
 _LF_BOUNDARY = re.compile(rb"\n\n")  # Many times as fast, where there is no CR.
 _LONGEST_BOUNDARY = 3  # bytes
+_CONTENT = re.compile(
+    rb'"(?:content|text|delta|reasoning\w*|thinking|arguments|partial_json)": ?"[^"]'
+)
 
 
 class EventSplitter:
@@ -93,6 +96,11 @@ def is_error(event: bytes) -> bool:
         name == b"error" or (name, value) == (b"event", b"error")
         for name, value in map(_field, event.splitlines())
     )
+
+
+def has_content(events: bytes) -> bool:
+    """Return whether any of these events of a model seems to have generated text."""
+    return _CONTENT.search(events) is not None
 
 
 def data_of(event: bytes) -> Any:

@@ -11,9 +11,9 @@ import aiohttp
 from aiohttp.connector import Connection
 from attrs import evolve, frozen
 
-from quiesce.replay.other_hosts import on_loop
+from quiesce.replay.other_hosts import Body, OnPiece, on_loop
 from quiesce.storage.journal.journal import Failure
-from quiesce.util.reply import Reply, reply_headers
+from quiesce.util.reply import Reply
 
 
 class _UnpooledResponse(aiohttp.ClientResponse):
@@ -35,9 +35,9 @@ class AiohttpSender:
     timeout: aiohttp.ClientTimeout
     loop: asyncio.AbstractEventLoop
 
-    async def send(self) -> Reply | Failure:
+    async def send(self, on_piece: OnPiece | None = None) -> Reply | Failure:
         try:
-            return await on_loop(self.loop, self._send)
+            return await on_loop(self.loop, lambda: self._send(on_piece))
         except Exception as error:  # noqa: BLE001  The connector may be user code.
             return Failure(type(error).__name__, json.dumps(_arguments(error), default=str))
 
@@ -60,7 +60,7 @@ class AiohttpSender:
             return kind(self.request.request_info, (), status=status, message=message)
         return kind(*arguments)
 
-    async def _send(self) -> Reply:
+    async def _send(self, on_piece: OnPiece | None) -> Reply:
         request = self.request
         headers = request.headers.copy()
         headers.popall("transfer-encoding", None)  # Here the body is complete.
@@ -89,8 +89,11 @@ class AiohttpSender:
                 proxy_auth=request.proxy_auth,
                 proxy_headers=request.proxy_headers,
             )
-            body = await response.read()
-        return Reply(response.status, reply_headers(response.raw_headers), body)
+            body = Body(response.status, response.raw_headers, on_piece)
+            async with response:
+                async for piece in response.content.iter_any():
+                    body.add(piece)  # To stop it, its task is cancelled.
+        return body.reply()
 
 
 def _arguments(error: Exception) -> tuple[Any, ...]:

@@ -11,13 +11,20 @@ from collections.abc import Awaitable
 from typing import Any
 
 import httpx
-from aiohttp import BaseConnector, ClientOSError, SocketTimeoutError, StreamReader
+from aiohttp import (
+    BaseConnector,
+    ClientOSError,
+    ClientPayloadError,
+    SocketTimeoutError,
+    StreamReader,
+)
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 
 from quiesce.replay import callers, other_hosts
 from quiesce.replay.context import GUARD, calling_run
 from quiesce.replay.event_loop import YIELD_EVERY_BYTES, let_others_run
+from quiesce.replay.event_stream import EventStream, stream_of
 from quiesce.replay.patches.aiohttp_sender import AiohttpSender
 from quiesce.replay.patches.http_bytes import serialize_response
 from quiesce.replay.patches.replacing import (
@@ -25,7 +32,8 @@ from quiesce.replay.patches.replacing import (
     report_unknown_address,
     report_websocket,
 )
-from quiesce.replay.stream_progress import StreamProgress, progress_of
+
+READ_TIMEOUT = "Timeout on reading data from socket"  # as aiohttp words it
 
 
 def install() -> None:
@@ -56,17 +64,14 @@ def _connect(real: Any) -> Any:
                     )
                 with callers.acting_for(run, url):
                     response = await run.transport.handle_async_request(request)
-                content = await response.aread()
-                protocol = _Protocol(len(content), progress_of(response))
-                return _PreloadedConnection(
-                    self, req, protocol, serialize_response(response, content)
-                )
+                protocol = _Protocol(stream_of(response))
+                return _PreloadedConnection(self, req, protocol, serialize_response(response))
             if guard is not None and guard.may_be_control(url):
                 guard.check(await _to_httpx_request(req, url))
         except SocketTimeoutError as error:  # Raised here, it would become a connection timeout.
             return _PreloadedConnection(self, req, _Protocol(), error)
         except httpx.ReadTimeout:
-            expired = SocketTimeoutError("Timeout on reading data from socket")
+            expired = SocketTimeoutError(READ_TIMEOUT)
             return _PreloadedConnection(self, req, _Protocol(), expired)
         except httpx.TransportError as error:
             raise ClientOSError(None, str(error)) from error
@@ -100,7 +105,9 @@ class _PreloadedConnection(Connection):
 
     def close(self) -> None:
         self._notify_release()
-        if self._protocol is not None:
+        if isinstance(self._protocol, _Protocol):
+            if self._protocol.stream is not None:
+                self._protocol.stream.close()
             self._protocol.close()
             self._protocol = None
 
@@ -110,10 +117,9 @@ class _PreloadedConnection(Connection):
 class _Protocol(ResponseHandler):
     """aiohttp's response parser, adapted so that reading a long body lets other runs proceed."""
 
-    def __init__(self, body_bytes: int = 0, progress: StreamProgress | None = None) -> None:
+    def __init__(self, stream: EventStream | None = None) -> None:
         super().__init__(asyncio.get_running_loop())
-        self.body_bytes = body_bytes
-        self.progress = progress
+        self.stream = stream
 
     async def read(self) -> Any:
         """Read the response head, and make its body reader yield to other runs at intervals."""
@@ -124,41 +130,42 @@ class _Protocol(ResponseHandler):
 
 
 class _YieldingReader(StreamReader):
-    """A reader for a buffered response that lets other runs proceed at intervals.
-
-    Its reads never have to wait, so a long response would otherwise block the event loop.
-    """
+    """Takes a stream's events one at a time, and lets other runs proceed during a long body."""
 
     __slots__ = ()
     _protocol: _Protocol
 
-    @property
-    def _left_bytes(self) -> int:
-        return self._protocol.body_bytes - (self.total_bytes - self._size)
+    async def _wait(self, func_name: str) -> None:
+        if (stream := self._protocol.stream) is None:
+            await super()._wait(func_name)
+            return
+        try:
+            with self._timer:
+                event = await stream.read()
+        except httpx.ReadTimeout:
+            raise SocketTimeoutError(READ_TIMEOUT) from None
+        except httpx.TransportError as error:
+            raise ClientPayloadError(str(error)) from error
+        if event:
+            self.feed_data(event)
+        else:
+            self.feed_eof()
 
     async def _read[T](self, reading: Awaitable[T]) -> T:
         """Await a read, then yield to other runs if it crossed an `YIELD_EVERY_BYTES` boundary."""
         begin = self.total_bytes - self._size
         data = await reading
-        if (progress := self._protocol.progress) is not None:
-            progress.note_left(self._left_bytes)
         if begin // YIELD_EVERY_BYTES != (self.total_bytes - self._size) // YIELD_EVERY_BYTES:
             await let_others_run()
         return data
 
     async def read(self, n: int = -1) -> bytes:
-        if n > 0 and (progress := self._protocol.progress) is not None:
-            n = min(n, progress.limit(self._left_bytes)) or n
         return await self._read(super().read(n))
 
     async def readany(self) -> bytes:
-        if self._protocol.progress is not None and self._left_bytes:
-            return await self.read(self._left_bytes)
         return await self._read(super().readany())
 
     async def readchunk(self) -> tuple[bytes, bool]:
-        if self._protocol.progress is not None and self._left_bytes:
-            return await self.readany(), False
         return await self._read(super().readchunk())
 
     async def readuntil(self, *args: Any, **options: Any) -> bytes:

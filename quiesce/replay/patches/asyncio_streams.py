@@ -11,10 +11,10 @@ from typing import Any
 import httpx
 
 from quiesce.replay import callers
+from quiesce.replay.event_stream import EventStream, stream_of
 from quiesce.replay.patches import http_bytes
 from quiesce.replay.patches.http_bytes import RequestReader
 from quiesce.replay.patches.replacing import host_and_port, replace
-from quiesce.replay.stream_progress import StreamProgress, progress_of
 
 BUFFER_BYTES = 1 << 16  # as in asyncio
 
@@ -29,7 +29,7 @@ def _open_connection(real: Any) -> Any:
         connect = functools.partial(real, host, port, **options)
         if not http_bytes.is_server_of_run(host, port):
             return await connect()
-        reader = asyncio.StreamReader(options.get("limit", BUFFER_BYTES))
+        reader = _Reader(options.get("limit", BUFFER_BYTES))
         protocol = asyncio.StreamReaderProtocol(reader)
         is_tls = bool(options.get("ssl"))
         transport = _Transport(protocol, reader, connect, (host, port), is_tls=is_tls)
@@ -37,6 +37,25 @@ def _open_connection(real: Any) -> Any:
         return reader, asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
 
     return open_connection
+
+
+class _Reader(asyncio.StreamReader):
+    """Takes the next event of a stream only when its client asks for more."""
+
+    stream: EventStream | None = None
+
+    async def _wait_for_data(self, func_name: str) -> None:
+        if (stream := self.stream) is None:
+            await super()._wait_for_data(func_name)  # type: ignore[misc]
+            return
+        try:
+            event = await stream.read()
+        except httpx.TransportError as error:
+            raise http_bytes.socket_error(error) from error
+        if self.stream is not None:  # The client may have closed the connection meanwhile.
+            self.feed_data(http_bytes.chunk_of(event))
+        if not event:
+            self.feed_eof()
 
 
 class _Transport(asyncio.Transport):
@@ -59,7 +78,7 @@ class _Transport(asyncio.Transport):
         self._written = asyncio.Queue[bytes]()
         self._task: asyncio.Task[None] | None = None
         self._reader = weakref.ref(reader)  # It refers to this transport.
-        self._progress: StreamProgress | None = None
+        self._stream: EventStream | None = None
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._task is not None:
@@ -78,7 +97,8 @@ class _Transport(asyncio.Transport):
         except Exception as error:  # noqa: BLE001  # The client's next read raises it.
             self._end(error)
         finally:
-            self._end(None)
+            if self._stream is None:
+                self._end(None)
 
     async def _answer(self, call: RequestReader, first: bytes) -> None:
         self._receive(call.feed(first))
@@ -86,8 +106,10 @@ class _Transport(asyncio.Transport):
             self._receive(call.feed(await self._written.get()))
         with callers.acting_for(call.run, call.url):
             response = await call.run.transport.handle_async_request(call.request(None))
-        self._progress = progress_of(response)
-        self._receive(http_bytes.serialize_response(response, await response.aread()))
+        self._stream = stream_of(response)
+        if (reader := self._reader()) is not None:
+            reader.stream = self._stream
+        self._receive(http_bytes.serialize_response(response))
 
     async def _relay(self, first: bytes) -> None:
         reader, writer = await self._connect()
@@ -116,8 +138,10 @@ class _Transport(asyncio.Transport):
             protocol.connection_lost(error)
 
     def close(self) -> None:
-        if self._progress is not None and (reader := self._reader()) is not None:
-            self._progress.note_left(len(reader._buffer))
+        if self._stream is not None:
+            self._stream.close()
+        if (reader := self._reader()) is not None:
+            reader.stream = None
         if self._task is not None:
             self._task.cancel()
         self._end(None)

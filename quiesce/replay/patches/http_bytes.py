@@ -10,6 +10,7 @@ import h11
 import httpx
 
 from quiesce.replay import callers
+from quiesce.replay.event_stream import stream_of
 from quiesce.replay.patches.replacing import host_and_port
 from quiesce.util.reply import reply_headers
 
@@ -112,10 +113,18 @@ class RequestReader:
         )
 
 
-def serialize_response(
-    response: httpx.Response, content: bytes, *, is_chunked: bool = False
-) -> bytes:
-    """Serialize a response that ends its connection, so that no pool passes that between runs."""
+def chunk_of(event: bytes) -> bytes:
+    """Return an event in HTTP's chunked encoding. An empty one ends the body."""
+    return b"%x\r\n%b\r\n" % (len(event), event)
+
+
+def serialize_response(response: httpx.Response) -> bytes:
+    """Serialize a response that ends its connection, so that no pool passes that between runs.
+
+    For an event stream, this returns only the head.
+    """
+    is_chunked = stream_of(response) is not None
+    content = b"" if is_chunked else response.content
     length = "content-length", str(len(content))
     headers = [("transfer-encoding", "chunked") if is_chunked else length, ("connection", "close")]
     headers += reply_headers(response.headers.raw)

@@ -12,8 +12,6 @@ import asyncio
 import functools
 import importlib
 import importlib.util
-import time
-from collections.abc import AsyncIterator, Iterator
 from http.cookiejar import CookieJar
 from types import SimpleNamespace
 from typing import Any
@@ -21,14 +19,13 @@ from typing import Any
 import httpx
 from attrs import frozen
 
-from quiesce.replay import callers, other_hosts, stream_progress
+from quiesce.replay import callers, other_hosts
 from quiesce.replay.blocking import call_blocking
 from quiesce.replay.context import GUARD, calling_run
-from quiesce.replay.event_loop import YIELD_EVERY_BYTES, yielding_chunks
+from quiesce.replay.event_stream import as_response, converted_error, stream_of
 from quiesce.replay.patches.httpx_sender import HttpxSender
 from quiesce.replay.patches.replacing import replace, report_unknown_address
 from quiesce.replay.scheduler import Scheduler
-from quiesce.replay.stream_progress import StreamProgress, progress_of
 
 LIBRARIES = ("httpx", "httpx2")
 
@@ -120,7 +117,7 @@ class _GuardedTransport:
         try:
             self.guard.check(_to_httpx_request(request))
         except httpx.TransportError as error:
-            raise _convert_error(self.library, error, request) from error
+            raise converted_error(self.library, error, request) from error
 
 
 @frozen
@@ -134,55 +131,28 @@ class _RunTransport:
     async def handle_async_request(self, request: Any) -> Any:
         """Send a request through the run's transport, which records or replays it."""
         await request.aread()
-        return await self._send(request, in_pieces=True)
+        return await self._send(request, is_async=True)
 
     def handle_request(self, request: Any) -> Any:
         """Send a blocking request through the run's transport, from any thread."""
         request.read()
-        return call_blocking(self._send(request, in_pieces=False), self.scheduler)
+        return call_blocking(self._send(request, is_async=False), self.scheduler)
 
-    async def _send(self, request: Any, *, in_pieces: bool) -> Any:
-        """Send a request via the run's transport. `in_pieces` chunks a long event stream."""
+    async def _send(self, request: Any, *, is_async: bool) -> Any:
         converted = _to_httpx_request(request)
         if self.scheduler.transport.is_other_host(converted.url):
-            loop = asyncio.get_running_loop() if in_pieces else None
+            loop = asyncio.get_running_loop() if is_async else None
             sender = HttpxSender(self.library, request, self.own, loop)
             converted.extensions = {other_hosts.SENDER: sender}
         try:
             response = await self.scheduler.transport.handle_async_request(converted)
         except httpx.TransportError as error:
-            raise _convert_error(self.library, error, request) from error
-        status, headers, content = (
-            response.status_code,
-            response.headers.raw,
-            await response.aread(),
-        )
-        progress = progress_of(response)
-        streamed = response.headers.get("content-type", "").startswith("text/event-stream")
-        if not (in_pieces and streamed and len(content) > YIELD_EVERY_BYTES):
-            own = self.library.Response(status, headers=headers, content=content)
-            if progress is not None:
-                own.extensions[stream_progress.EXTENSION] = progress
-                _iterate_in_pieces(own, progress)
-            return own
-        headers = [*headers, (b"content-length", str(len(content)).encode())]
-        stream = _long_stream(self.library)(content, progress)
-        return self.library.Response(status, headers=headers, stream=stream)
-
-
-def _iterate_in_pieces(response: Any, progress: StreamProgress) -> None:
-    """Show how far the client iterates over a response that httpx takes to be read already."""
-    content = response.content
-
-    def iter_bytes(chunk_size: int | None = None) -> Iterator[bytes]:
-        return stream_progress.pieces(content, progress, chunk_size or len(content))
-
-    async def aiter_bytes(chunk_size: int | None = None) -> AsyncIterator[bytes]:
-        for piece in iter_bytes(chunk_size):
-            yield piece
-
-    response.iter_bytes = iter_bytes
-    response.aiter_bytes = aiter_bytes
+            raise converted_error(self.library, error, request) from error
+        headers = response.headers.raw
+        if (stream := stream_of(response)) is not None:
+            return as_response(self.library, stream, headers, request)
+        content = await response.aread()
+        return self.library.Response(response.status_code, headers=headers, content=content)
 
 
 def _to_httpx_url(url: Any) -> httpx.URL:
@@ -198,28 +168,6 @@ def _to_httpx_request(request: Any) -> httpx.Request:
         content=request.content,
         extensions=request.extensions,
     )
-
-
-def _convert_error(library: Any, error: httpx.TransportError, request: Any) -> Any:
-    """Convert an httpx error to the class of the same name in `library`."""
-    kind = getattr(library, type(error).__name__, library.TransportError)
-    return kind(str(error), request=request)
-
-
-@functools.cache
-def _long_stream(library: Any) -> Any:
-    """Return a stream class for `library` that lets other runs proceed between chunks."""
-
-    class LongStream(library.AsyncByteStream):  # type: ignore[misc]  # the library's own class
-        """A long streamed reply that is read in chunks, letting other runs proceed in between."""
-
-        def __init__(self, content: bytes, progress: StreamProgress | None) -> None:
-            self._pieces = stream_progress.pieces(content, progress, YIELD_EVERY_BYTES)
-
-        def __aiter__(self) -> AsyncIterator[bytes]:
-            return yielding_chunks(self._pieces)
-
-    return LongStream
 
 
 # -- cheaper responses, freed without the garbage collector ---------------------------------------
@@ -245,10 +193,6 @@ def _extract_cookies(real: Any) -> Any:
         )
         if has_cookies or type(self.jar) is not CookieJar or calling_run() is None:
             real(self, response)
-        else:
-            # The cookie jar reads the clock once. Each read advances a run's clock, and old
-            # journals include this one.
-            time.time()
 
     return extract_cookies
 

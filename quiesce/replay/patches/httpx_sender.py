@@ -10,11 +10,11 @@ from typing import Any
 
 from attrs import define, field
 
-from quiesce.replay.other_hosts import on_loop
+from quiesce.replay.other_hosts import Body, OnPiece, on_loop
 from quiesce.storage.journal.journal import Failure
 from quiesce.storage.upgrade.moved import present_name
 from quiesce.util.daemons import to_daemon
-from quiesce.util.reply import Reply, reply_headers
+from quiesce.util.reply import Reply
 
 
 def _users_context() -> Context:
@@ -43,12 +43,12 @@ class HttpxSender:
     _context: Context = field(factory=_users_context)
     _error: Exception | None = None  # one that is not the library's, with its attributes
 
-    async def send(self) -> Reply | Failure:
+    async def send(self, on_piece: OnPiece | None = None) -> Reply | Failure:
         self._error = None
         try:
             if self.loop is None:
-                return await to_daemon(lambda: self._context.run(self._send_blocking))
-            return await on_loop(self.loop, self._send)
+                return await to_daemon(lambda: self._context.run(self._send_blocking, on_piece))
+            return await on_loop(self.loop, lambda: self._send(on_piece))
         except Exception as error:  # noqa: BLE001  The transport may be user code.
             kind = type(error)
             if kind is getattr(self.library, kind.__name__, None) and isinstance(
@@ -86,20 +86,26 @@ class HttpxSender:
             error = kind.__new__(kind, failure.message)
         return error
 
-    async def _send(self) -> Reply:
-        return await asyncio.create_task(self._send_async(), context=self._context)
+    async def _send(self, on_piece: OnPiece | None) -> Reply:
+        return await asyncio.create_task(self._send_async(on_piece), context=self._context)
 
-    async def _send_async(self) -> Reply:
+    async def _send_async(self, on_piece: OnPiece | None) -> Reply:
         response = await self.transport.handle_async_request(self.request)
+        body = Body(response.status_code, response.headers.raw, on_piece)
         async with contextlib.aclosing(response):
-            body = await response.aread()
-        return Reply(response.status_code, reply_headers(response.headers.raw), body)
+            async for piece in response.aiter_bytes():
+                body.add(piece)  # To stop it, its task is cancelled.
+        return body.reply()
 
-    def _send_blocking(self) -> Reply:
-        if self.transport is None:
-            with self.library.Client() as client:
-                response = client.send(self.request)
-        else:
-            response = self.transport.handle_request(self.request)
-        with contextlib.closing(response):
-            return Reply(response.status_code, reply_headers(response.headers.raw), response.read())
+    def _send_blocking(self, on_piece: OnPiece | None) -> Reply:
+        with contextlib.ExitStack() as stack:
+            if self.transport is None:
+                response = stack.enter_context(self.library.Client()).send(
+                    self.request, stream=True
+                )
+            else:
+                response = self.transport.handle_request(self.request)
+            stack.callback(response.close)
+            body = Body(response.status_code, response.headers.raw, on_piece)
+            all(map(body.add, response.iter_bytes()))
+        return body.reply()

@@ -29,12 +29,12 @@ from attrs import define, field
 from quiesce.models.apis.prompts import messages_key
 from quiesce.replay import callers, other_hosts
 from quiesce.replay.context import CURRENT
+from quiesce.replay.event_stream import EventStream, stream_of
 from quiesce.replay.patches import http_bytes
 from quiesce.replay.patches.http_bytes import RequestReader
 from quiesce.replay.patches.httpx_clients import transport_of
 from quiesce.replay.patches.late_imports import PatchingFinder
 from quiesce.replay.patches.replacing import SET_UP_OR_DECLARE, host_and_port, replace
-from quiesce.replay.stream_progress import StreamProgress, progress_of
 from quiesce.storage.journal.unrecorded import CONNECTION
 
 # not AF_UNIX, which the event loop uses to wake itself
@@ -53,7 +53,7 @@ class _Exchange:
 
     call: RequestReader | None
     response: io.BytesIO = field(factory=io.BytesIO)
-    progress: StreamProgress | None = None
+    stream: EventStream | None = None  # the rest of the response, if it is a stream
 
 
 _POSTPONED = weakref.WeakKeyDictionary[socket.socket, Any]()  # the address that `connect` was given
@@ -222,6 +222,9 @@ def _close(real: Any) -> Any:
         if exchange and exchange.call and exchange.call.run is callers.recording_run():
             with contextlib.suppress(OSError):
                 _answer(self, exchange)
+        # A file of the socket, which http.client reads from, closes it again.
+        if exchange and exchange.stream and not self._io_refs:  # type: ignore[attr-defined]
+            exchange.stream.close()
         if self in _UNUSED:
             _note_use(self, None)
         real(self)
@@ -385,10 +388,13 @@ def _read(
 ) -> bytes:
     _answer(connection, exchange)
     response = exchange.response
-    if (progress := exchange.progress) is not None:
-        left_bytes = len(response.getvalue()) - response.tell()
-        buflen = min(buflen, progress.limit(left_bytes))
-        progress.note_left(left_bytes - buflen)
+    if (stream := exchange.stream) is not None and response.tell() == len(response.getvalue()):
+        try:
+            event = stream.read_blocking()
+        except httpx.TransportError as error:
+            raise http_bytes.socket_error(error) from error
+        response = exchange.response = io.BytesIO(http_bytes.chunk_of(event))
+        exchange.stream = stream if event else None
     data = response.read(buflen)
     if flags & socket.MSG_PEEK:
         response.seek(-len(data), io.SEEK_CUR)
@@ -433,9 +439,5 @@ def _answer(connection: socket.socket, exchange: _Exchange) -> None:
         raise http_bytes.socket_error(error) from error
     finally:
         _EXCHANGES[connection] = exchange
-    content = response.read()
-    exchange.progress = progress = progress_of(response)
-    if progress is not None:  # Without chunks, a client reads beyond the event that it needs.
-        content = progress.in_chunks(content)
-    data = http_bytes.serialize_response(response, content, is_chunked=progress is not None)
-    exchange.response = io.BytesIO(data)
+    exchange.stream = stream_of(response)
+    exchange.response = io.BytesIO(http_bytes.serialize_response(response))

@@ -3,8 +3,8 @@
 This code runs outside the run's context, so the run's clock, timeouts and cancellations do not
 affect it. The loop receives each outcome through its scheduler.
 
-A loop receives a stream only once it is complete. Endless streams, which subscribe to a server's
-future messages, are refused.
+A loop receives a model's stream as it arrives, and a tool's once it is complete. Endless streams,
+which subscribe to a server's future messages, are refused.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import weakref
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextvars import Context
@@ -24,20 +25,19 @@ from attrs import evolve
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.running.timing import now_s
-from quiesce.models.apis import sse
 from quiesce.models.apis.prompts import messages_key
 from quiesce.models.apis.sse import is_stream, subscribes
 from quiesce.participants.gym.client.connections import complete_request
 from quiesce.participants.gym.protocol import branching, ends, recovery, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.work import READS_TRAILER
-from quiesce.replay import other_hosts, stream_progress
+from quiesce.replay import other_hosts
 from quiesce.replay.catch_up import SLACK_S
 from quiesce.replay.context import SCOPE
-from quiesce.replay.event_loop import yielding_chunks
+from quiesce.replay.event_stream import EventStream, as_response
+from quiesce.replay.other_hosts import OnPiece
 from quiesce.replay.patches.thread_timers import expire_until
 from quiesce.replay.run_clock import SHORT_S
-from quiesce.replay.subtasks import Subtasks
 from quiesce.replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
 from quiesce.servers.agent.attached_tools import AttachedSessions
 from quiesce.servers.agent.hidden_progress import HiddenProgress
@@ -48,8 +48,10 @@ from quiesce.servers.agent.rebuilding import (
     SessionRebuilder,
     revision_of,
 )
+from quiesce.servers.agent.run_streams import RunStreams
 from quiesce.servers.agent.runs import ALIGNING, LoopRun
 from quiesce.servers.agent.stateless_names import StatelessNames
+from quiesce.servers.agent.streams import SavedStream
 from quiesce.servers.agent.withholding import (
     can_withhold,
     end_reproduction,
@@ -58,6 +60,7 @@ from quiesce.servers.agent.withholding import (
 )
 from quiesce.servers.hold.gate import GateView
 from quiesce.servers.hold.model_users import ModelUsers, tool_work
+from quiesce.servers.http import correction
 from quiesce.servers.http.asgi import encoded
 from quiesce.servers.runs import call_errors, outages
 from quiesce.servers.runs.call_errors import Kind
@@ -136,33 +139,12 @@ OutcomeOrError = Outcome | httpx.TransportError
 # -- responses for the loop ------------------------------------------------------------------------
 
 
-class _BufferedEventStream(httpx.AsyncByteStream):
-    """A buffered event stream that yields one event at a time, so the loop can stop anywhere."""
-
-    def __init__(self, body: bytes, progress: stream_progress.StreamProgress | None) -> None:
-        self._body = body
-        self._progress = progress
-
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return yielding_chunks(self._events())
-
-    def _events(self) -> Iterator[bytes]:
-        left_bytes = len(self._body)
-        for event in sse.split_events(self._body):
-            left_bytes -= len(event)
-            if self._progress is not None:
-                self._progress.note_left(left_bytes)
-            yield event
-
-
-def response_of(reply: Reply, turn_of: Subtasks | None = None) -> httpx.Response:
-    """Build the httpx response that the loop receives for a reply, which may be a run's turn."""
+def response_of(reply: Reply) -> httpx.Response:
+    """Build the httpx response that the loop receives for a complete reply."""
     headers, body, by_name = encoded(reply.headers), reply.body, dict(reply.headers[::-1])
     if is_stream(by_name):
-        progress = None if turn_of is None else stream_progress.StreamProgress(body, turn_of)
-        stream = _BufferedEventStream(body, progress)
-        extensions = {stream_progress.EXTENSION: progress}
-        return httpx.Response(reply.status, headers=headers, stream=stream, extensions=extensions)
+        response: httpx.Response = as_response(httpx, EventStream.of_complete(reply), headers)
+        return response
     if not _DECODING_HEADERS.isdisjoint(by_name):
         return httpx.Response(reply.status, headers=headers, content=body)
     # This builds the same response faster, by skipping httpx's decoders.
@@ -270,6 +252,14 @@ class OutgoingCalls(CallSender):
             aligning = run.scheduler.loop.create_task(self._align(), context=Context())
             self._tasks[ALIGNING] = aligning
 
+    @cached_property
+    def streams(self) -> RunStreams:
+        # A proxy, so that a finished run is freed without the collector.
+        return RunStreams(self._run, self._gate, self._router.retries, weakref.proxy(self))
+
+    def task_of(self, number: int) -> asyncio.Task[None] | None:
+        return self._tasks.get(number)
+
     @property
     def is_rerun(self) -> bool:
         return self._run.saved_calls is not None
@@ -373,11 +363,22 @@ class OutgoingCalls(CallSender):
         end_s = min(call.began_s + took_s, ended_s)
         call.begin_try()
         call.continue_at(min(end_s, clock.event_us / 1e6))
-        while not call.is_finished and call.at_s < end_s - EPSILON_S:
-            if not (wait_s := self._run.scheduler.wait_s(end_s + clock.ahead_us / 1e6)):
+        if isinstance(stream := self.streams.open.get(entry.number), SavedStream):
+            for after_s, size in stream.pieces():
+                await self._skip_to(call, min(end_s, call.began_s + after_s))
+                await clock.until_due(entry.number)
+                clock.reach(entry.number)
+                self._run.scheduler.enqueue_piece(entry.number, size, stream.release)
+            await clock.until_due(entry.number)
+        await self._skip_to(call, end_s)
+        call.finish(max(0.0, end_s - call.began_s))
+
+    async def _skip_to(self, call: OpenCall, at_s: float) -> None:
+        while not call.is_finished and call.at_s < at_s - EPSILON_S:
+            if not (wait_s := self._run.scheduler.wait_s(at_s + self._clock.ahead_us / 1e6)):
                 break
             await asyncio.sleep(min(wait_s, PACING_CHECK_S))
-        call.finish(max(0.0, end_s - call.began_s))
+        call.continue_at(at_s)
 
     async def _stay_unanswered(self, entry: Entry) -> None:
         """Hold a call that an earlier run gave up, so that a crash is no second chance."""
@@ -415,7 +416,8 @@ class OutgoingCalls(CallSender):
             journal.discard_turn(entry)
         if entry.number in self._stateless:
             self._note_wait_in_vain(entry)
-        if entry.call is not None and not self._run.over:
+        stream = self.streams.open.pop(entry.number, None)
+        if entry.call is not None and not (self._run.over or (stream and stream.has_pieces)):
             self._run.has_cut_stream |= self._clock.call(entry.number).has_sent_piece
         if not self._run.over and (call := self._clock.calls.get(entry.number)):
             self.note_times(entry, call.began_s, self._clock.peek_s())
@@ -464,6 +466,7 @@ class OutgoingCalls(CallSender):
             self._judge_cancellation(self._run.journal.entry(number))
         for task in self._tasks.values():
             task.cancel()
+        self.streams.fail()
         if not self._run.aligned:
             self._run.leave(ALIGNING)
 
@@ -507,6 +510,8 @@ class OutgoingCalls(CallSender):
                 await asyncio.sleep(0)  # calls keep their order: those that waited go first
             await self._live.wait()  # until then, the replay may still diverge
             is_sent = not self.is_postponed(entry)
+            if is_sent and self.streams.open:
+                await self.streams.until_closed_are_recorded(entry)
             if is_sent and entry.number not in self._sent:
                 await self._stay_unanswered(entry)
             if is_sent and not run.go_live():
@@ -729,9 +734,27 @@ class OutgoingCalls(CallSender):
         if entry.holds_images:
             request.headers[wire.HOLDS_IMAGES] = "yes"
         outcome, row = await self.call_model(entry, request)
+        return await self._settle_when_due(entry, outcome, row=row)
+
+    # -- streams -------------------------------------------------------------------------------
+
+    async def _begin_try(self, entry: Entry, request: httpx.Request, /) -> OnPiece | None:
+        return await self.streams.begin_try(entry, request)
+
+    async def tell_taken(self, entry: Entry, taken_bytes: int | None) -> None:
+        """Tell the policy server how much of a live stream the agent has taken, or None for all."""
+        url = self._router.url_for(entry.server, self._run.rollout_id, wire.TAKE.encode())
+        headers = self._identity_headers(entry)
+        if taken_bytes is not None:
+            headers[correction.TAKEN] = str(taken_bytes)
+        request = httpx.Request("POST", url, headers=headers)
+        while not (await self._send_unrecorded(entry.server, request)).good:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+
+    async def _settle_when_due(self, entry: Entry, outcome: Outcome, **fields: Any) -> Outcome:
+        self.streams.end_try(entry)
         await self._until_due(entry)
-        self.settle(entry, outcome, row=row)
-        return outcome
+        return await self.streams.settle(entry, outcome, partial(self.settle, entry, **fields))
 
     # -- calls to other servers ----------------------------------------------------------------
 
@@ -887,7 +910,10 @@ class OutgoingCalls(CallSender):
 
         self._stateless.add(entry.number)
         try:
-            outcome = await self._with_retries(entry, request, kind, send)
+            sending = self._with_retries(entry, request, kind, send)
+            outcome = await (
+                self.streams.until_closed(entry, sending) if kind == "judge" else sending
+            )
         finally:
             self._stateless.discard(entry.number)
         if isinstance(outcome, Failure) and outcome.kind == READ_TIMEOUT.kind:
@@ -898,9 +924,7 @@ class OutgoingCalls(CallSender):
         await self._go_back_if_told(entry, outcome)
         if code_of(outcome) == wire.NEEDS_REPAIR:
             raise await self._run.suspend(wire.NEEDS_REPAIR, detail_of(outcome))
-        await self._until_due(entry)
-        self.settle(entry, outcome)
-        return outcome
+        return await self._settle_when_due(entry, outcome)
 
     @cached_property
     def _stateless_names(self) -> StatelessNames:
@@ -934,17 +958,17 @@ class OutgoingCalls(CallSender):
         call = self._clock.call(entry.number)
 
         async def send() -> Outcome:
+            on_piece = await self._begin_try(entry, request)
             self._move(entry, STATELESS)
             call.begin_try()
-            outcome = await other_hosts.send(request)
+            outcome = await other_hosts.send(request, on_piece)
             call.end_try()
             return outcome
 
         kind: Kind | None = "judge" if _is_for_model(request) else None
-        outcome = await self._with_retries(entry, request, kind, send)
-        await self._until_due(entry)
-        self.settle(entry, outcome)
-        return outcome
+        sending = self._with_retries(entry, request, kind, send)
+        outcome = await (self.streams.until_closed(entry, sending) if kind else sending)
+        return await self._settle_when_due(entry, outcome)
 
     async def _go_back_if_told(self, entry: Entry, outcome: Outcome) -> None:
         """If a server has lost the effects of its last calls, continue from the first of them."""

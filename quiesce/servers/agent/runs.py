@@ -32,7 +32,8 @@ from quiesce.servers.runs.rollout_states import (
 )
 from quiesce.servers.runs.write_ahead import WriteAhead
 from quiesce.storage.journal.credentials import recorded_route
-from quiesce.storage.journal.journal import Entry, Journal, Record, ReplayMismatch
+from quiesce.storage.journal.journal import PIECE, Entry, Event, Journal, Record, ReplayMismatch
+from quiesce.storage.journal.pieces import without_lost_pieces
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.saved_calls import (
     ATTACHED_OBJECT,
@@ -68,6 +69,8 @@ class LoopRun(ServerRun):
 
     Attributes:
         replace: If set, it is called when the run diverges, and may replace it with another.
+        recover: If set, it replaces the run with one that continues from this journal.
+        saved_pieces: By call, the saved events of the streams that it has yet to open.
         saved_calls: In a rerun, the calls that it may repeat.
         messages: The `messages_key` of each call to any model, from the first that failed.
         has_recorded_key: Whether a key that was refused has come from a step or a session.
@@ -82,6 +85,7 @@ class LoopRun(ServerRun):
     scheduler_class = Scheduler
     is_isolated = False
     may_leave_replay = False
+    recover: Callable[[LoopRun, Record], object] | None = None
     root: Path | None = None
     judging: tuple[asyncio.Task[str], ...] = ()
 
@@ -99,6 +103,7 @@ class LoopRun(ServerRun):
         unsaved_tools: frozenset[str] = frozenset(),
     ) -> None:
         loop = make_run_aware(asyncio.get_running_loop())
+        plan = evolve(plan, journal=plan.journal and without_lost_pieces(plan.journal))
         record = plan.journal or Record(loop.beginning())
         salt = ""
         if plan.way != "replay":
@@ -107,6 +112,10 @@ class LoopRun(ServerRun):
             salt = now.seed
         super().__init__(request, plan, Journal(record), mark_dirty)
         self.saved_calls = None
+        self.saved_pieces: dict[int, list[Event]] = {}
+        for event in record.events:
+            if event.kind == PIECE:
+                self.saved_pieces.setdefault(event.number, []).append(event)
         self.has_recorded_key = False
         self.unreached: dict[int, str] = {}
         self.followers: tuple[Caller, ...] = ()
@@ -187,6 +196,20 @@ class LoopRun(ServerRun):
         self.journal.note_unrecorded(DIVERGED)
         Context().run(scheduler.on_rerun, reason, True)
         return True
+
+    async def go_back_to_lost_stream(self) -> Refused:
+        """Have a new run take over, because the agent has read part of a reply that is lost."""
+        if self.recover is not None and await self._wait_until_savable() and not self.over:
+            self.recover(self, self.record())
+        return self.cancel(wire.UNCERTAIN, "a reply that its agent had begun to read is lost")
+
+    def reject_reply(self, entry: Entry, reason: str) -> None:
+        """Have a new run ask for a saved reply again, because the agent has used it otherwise."""
+        if self.recover is not None and not self.journal.is_inherited(entry.number):
+            self.journal.discard(entry)
+            self.journal.note_unrecorded(DIVERGED)
+            self.recover(self, self.record())
+        self.cancel(self.divergence_code, reason)
 
     def finish(self, reply: wire.RunReply) -> None:
         """End the run with this result, and shut down its scheduler."""

@@ -265,14 +265,16 @@ class AgentServerCore(RunServer[LoopRun]):
         run.scheduler.replays_effects = self._settings.replay_effects
         run.scheduler.is_saved = self.mode == "export"
         run.root = self.gate.root if run.scheduler.is_saved else None
+        # A successor must not inherit this run's context, or its loop's changes to the task.
+        again = evolve(request, task=deepcopy(request.task))
+        context = copy_context()
+        if run.scheduler.is_saved and plan.cause != "rescored":
+            run.recover = lambda lost, journal: context.run(self._recover, again, lost, journal)
         if plan.journal is not None:
             is_plain = run.aligned and plan.cause != "rescored" and not plan.journal.forks
             run.may_leave_replay = (
                 self._settings.keep_replies and is_plain and not plan.go_backs_left
             )
-            # The successor must not inherit this run's context, or its loop's changes to the task.
-            again = evolve(request, task=deepcopy(request.task))
-            context = copy_context()
             run.replace = lambda diverged, why: context.run(self._replace, again, diverged, why)
             if run.follows_lost_run:
                 run_again: Any = partial(self._run_again, again, run)
@@ -316,6 +318,12 @@ class AgentServerCore(RunServer[LoopRun]):
         plan = evolve(run.plan, journal=journal, way=way, sessions="rebuild_on_demand")
         self._take_over(request, run, plan)
         run.cancel(wire.REPLAY_MISMATCH, f"it {reason}")
+
+    def _recover(self, request: wire.RunRequest, run: LoopRun, journal: Record) -> None:
+        """Let another run continue from this journal, as after the loss of a server."""
+        self._waits.is_damaged |= run.scheduler.has_met_peers
+        plan = ResumePlan(cause="recovered", journal=journal, sessions="rebuild_on_demand")
+        self._take_over(request, run, plan)
 
     def _take_over(self, request: wire.RunRequest, run: LoopRun, plan: ResumePlan) -> LoopRun:
         """Replace `run` atomically, so that no snapshot misses the rollout.
@@ -365,6 +373,7 @@ class AgentServerCore(RunServer[LoopRun]):
             error = RunError(UNCAPTURED, verdict.error)
         # An agent that has run out of its own time could not have used a part of a reply.
         run.has_cut_stream &= error is None or error.kind != TIMEOUT
+        run.has_cut_stream |= run.scheduler.transport.calls.streams.has_unread_turn
         if (verdict.is_uncertain or run.has_cut_stream) and not run.over:
             run.note_doubt(wire.UNCERTAIN_TURNS)
         if not run.over:
@@ -459,7 +468,12 @@ class AgentServerCore(RunServer[LoopRun]):
                 with watchdog.watching(run, scope) if watchdog else contextlib.nullcontext():
                     # Loading may read the clock, or import a module only in one of the runs.
                     playing = self._loop(Context().run(decode_task, run.task), http)
-                    result = await (limit.enforce(playing) if limit else playing)
+                    try:
+                        result = await (limit.enforce(playing) if limit else playing)
+                    except Exception:
+                        await transport.calls.streams.close()
+                        raise
+                    await transport.calls.streams.close()
                     await callers.let_subtasks_end(run.scheduler)
                     ending: Ending = result, None
         except (asyncio.CancelledError, ThreadCancelled):

@@ -17,6 +17,7 @@ import os
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from itertools import chain
+from typing import Any, cast
 
 import httpx
 from attrs import evolve
@@ -27,6 +28,7 @@ from quiesce.replay import call_inputs, other_hosts
 from quiesce.replay.callers import is_for_worker, note_direct_post, serves_others
 from quiesce.replay.context import CURRENT, JOB, environment_call, submit_to_loop
 from quiesce.replay.digests import BodyDigests
+from quiesce.replay.event_stream import EventStream, as_response, stream_of
 from quiesce.replay.patches.replacing import report_websocket
 from quiesce.replay.steps import context_of_step
 from quiesce.replay.subtasks import Subtask
@@ -44,6 +46,7 @@ from quiesce.servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce.servers.agent.turn_limit import TurnLimit
 from quiesce.servers.agent.withholding import obstacle_before
 from quiesce.servers.hold.gate import GateView
+from quiesce.servers.http.asgi import encoded
 from quiesce.servers.runs import rollout_states
 from quiesce.servers.runs.call_errors import verdict_on
 from quiesce.servers.runs.service_router import ServiceRouter
@@ -337,7 +340,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
         entry = self._issue(server, route, request, body)
         sent = self.conversations.note_request(body) if entry.call else None
         self.calls.store_request(entry, url, request, body)
-        begin = functools.partial(self.calls.begin, entry, url, request, body)
         has_setback = self._run.rollout_id in self._router.retries.setbacks
         if self._run.messages or entry.abandoned or has_setback:
             self.calls.note_messages(entry, body)
@@ -345,9 +347,25 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if subtask.kind == "task" and JOB.get() is None and self._is_repeatable(entry, request):
             self._calls_of_tasks[entry.number] = subtask
         self._order.note_call(entry, subtask)
+        return await self._respond(entry, url, request, limit, sent)
+
+    async def _respond(
+        self,
+        entry: Entry,
+        url: httpx.URL,
+        request: httpx.Request,
+        limit: TurnLimit | None,
+        sent: Any,
+    ) -> httpx.Response:
+        """Wait for an issued call's outcome or first piece. `sent` is its noted request."""
+        server = entry.server
+        subtask = self._run.scheduler.subtasks.executing()
+        begin = functools.partial(self.calls.begin, entry, url, request, request.content)
+        if limit:
+            limit.count()
+        outcome = None
         try:
-            waiting = self._outcome_of(entry, begin)
-            outcome = await (limit.count(entry, waiting) if limit else waiting)
+            outcome = await self._outcome_or_stream(entry, begin)
         except _RunFinished:
             subtask.may_retry = False  # Other runs may use the reply, so they must be marked.
             note_direct_post(url)
@@ -355,18 +373,43 @@ class JournalTransport(httpx.AsyncBaseTransport):
             return await Context().run(asyncio.ensure_future, repeating)
         finally:
             self._calls_of_tasks.pop(entry.number, None)
-        self._note_received(entry, body, outcome)
+            if limit and not isinstance(outcome, EventStream):
+                limit.review(entry)
+
+        receive = functools.partial(self._receive, entry, request, sent)
+        if not isinstance(outcome, EventStream):
+            response = response_of(self._as_addressed(receive(outcome), request, server))
+            if (stream := stream_of(response)) and self._run.journal.entry(entry.number).committed:
+                self.calls.streams.note_whole_turn(stream)
+            return response
+
+        def receive_rest(rest: Reply | Failure) -> Reply:
+            if limit:
+                limit.review(entry)
+            return receive(self._revealed(entry, rest))
+
+        self.calls.streams.follow(entry, receive_rest)
+        headers = encoded(self._as_addressed(outcome.head, request, server).headers)
+        return cast("httpx.Response", as_response(httpx, outcome, headers, request))
+
+    def _receive(
+        self, entry: Entry, request: httpx.Request, sent: Any, outcome: Reply | Failure
+    ) -> Reply:
+        """Note that the agent gets a call's outcome, and raise it if it is a failure."""
+        self._note_received(entry, request.content, outcome)
         if isinstance(outcome, Failure):
-            if sender:
+            if sender := request.extensions.get(other_hosts.SENDER):
                 raise sender.error_of(outcome)
             raise rebuild_transport_error(outcome.kind, outcome.message, request)
         is_turn = self._run.journal.entry(entry.number).committed
         self.conversations.note_reply(sent, outcome.body, is_turn=is_turn)
-        if request.url.host == server:  # addressed by service name, not by real address
-            outcome = _rewrite_cookies(
-                outcome, self._router.url_for(server, self._run.rollout_id, b"/")
-            )
-        return response_of(outcome, self._run.scheduler.subtasks if is_turn else None)
+        return outcome
+
+    def _as_addressed(self, reply: Reply, request: httpx.Request, server: str) -> Reply:
+        """Adapt the cookies if the server was addressed by its name, and not its real address."""
+        if request.url.host != server:
+            return reply
+        return _rewrite_cookies(reply, self._router.url_for(server, self._run.rollout_id, b"/"))
 
     def _note_received(self, entry: Entry, body: bytes, outcome: Reply | Failure) -> None:
         """Record what shows later whether the agent has overcome a model's failure."""
@@ -578,12 +621,21 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return entry
 
     async def _outcome_of(self, entry: Entry, begin: Callable[[], None]) -> Reply | Failure:
-        """Wait for a call's outcome, first calling `begin` if the call has to be made."""
+        outcome = await self._outcome_or_stream(entry, begin)
+        assert not isinstance(outcome, EventStream)
+        return outcome
+
+    async def _outcome_or_stream(
+        self, entry: Entry, begin: Callable[[], None]
+    ) -> Reply | Failure | EventStream:
+        """Wait for a call's outcome or its first piece. Call `begin` if it has to be made."""
         job = JOB.get()
         is_postponed = self.calls.is_postponed(entry)
         reply = self._run.scheduler.wait_for(
             entry.number, None if entry.abandoned or is_postponed else entry.outcome
         )
+        if entry.outcome is not None and entry.server != STEP:
+            self.calls.streams.open_saved(entry)
         if is_postponed:
             self.calls.begin_postponed(entry)
         elif (entry.outcome is None and not entry.abandoned) or self.calls.is_unresolved(entry):
@@ -592,7 +644,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             job.calls += 1
         self.conversations.begin_call()
         try:
-            outcome: Reply | Failure = await reply
+            outcome: Reply | Failure | EventStream = await reply
         except asyncio.CancelledError:
             self._run.scheduler.stop_waiting(entry.number)
             self.calls.give_up(entry)
@@ -601,6 +653,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
             self.conversations.end_call()
             if job is not None:
                 job.calls -= 1
+        if isinstance(outcome, EventStream):
+            return outcome
+        self.calls.streams.open.pop(entry.number, None)
         if entry.call is None and isinstance(outcome, Reply):
             self.conversations.note_outcome(outcome.body)
         return self._revealed(entry, outcome)

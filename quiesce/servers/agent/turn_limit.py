@@ -17,7 +17,7 @@ from quiesce.participants.gym.protocol.ends import MAX_TURNS, RunError, RunFaile
 from quiesce.replay import executing
 from quiesce.replay.context import FOR_BLOCKING_CODE, JOB
 from quiesce.replay.thread_jobs import ThreadCancelled
-from quiesce.storage.journal.journal import Entry, Failure, Journal
+from quiesce.storage.journal.journal import Entry, Journal
 from quiesce.util.json_values import json_of, mapping
 from quiesce.util.reply import Reply
 
@@ -85,15 +85,14 @@ class TurnLimit:
     def is_ignored(self) -> bool:
         return self._refusals > MAX_REFUSALS
 
-    async def count(self, call: Entry, outcome: Awaitable[Reply | Failure]) -> Reply | Failure:
-        """Count a call as a turn, until it turns out to have failed or been abandoned."""
+    def count(self) -> None:
+        """Count a call as a turn, until `review` finds that it has failed or been abandoned."""
         self._turns += 1
-        try:
-            return await outcome
-        finally:
-            ended = self._journal.entry(call.number)
-            if ended.abandoned or not (ended.committed or ended.supplied):
-                self._turns -= 1
+
+    def review(self, call: Entry) -> None:
+        ended = self._journal.entry(call.number)
+        if ended.abandoned or not (ended.committed or ended.supplied):
+            self._turns -= 1
 
     async def refuse(self) -> Reply:
         """Return the reply to a call beyond the limit, as a program's gateway does."""

@@ -2,6 +2,9 @@
 
 A stream's status and headers are sent before its outcome is known, and neither uvicorn nor httpx
 supports HTTP trailers. A caller that forwards only complete replies loses nothing by a correction.
+
+A caller whose agent reads the stream *live* gets a single sample. Once that is generated, the
+stream waits until the caller has said how much of it the agent has taken (W14).
 """
 
 from __future__ import annotations
@@ -13,6 +16,9 @@ import msgspec
 from quiesce.util.reply import Reply
 
 HEADER = "x-quiesce-correction"  # marks a request whose sender accepts corrections
+LIVE = "live"  # as its value, on a request and on the response that is sent in that way
+AWAITS_READER = b": x-quiesce-awaits-reader\n\n"
+TAKEN = "x-quiesce-taken"  # with `wire.TAKE`: how many bytes the agent has taken, unless all
 _MARK = f"\n\n: {HEADER} ".encode()
 _HEAD = msgspec.json.Decoder(tuple[int, tuple[tuple[str, str], ...]])
 
@@ -26,9 +32,10 @@ def encode(reply: Reply) -> bytes:
 
 
 def apply(stream: Reply) -> Reply:
-    """Return the replacement reply in a streamed reply's trailer, or `stream` if it has none."""
+    """Return the replacement reply in a streamed reply's trailer, or else the stream's events."""
     head, _, body = stream.body.partition(_MARK)[2].partition(b"\n")
     try:
         return Reply(*_HEAD.decode(head), body)
     except msgspec.DecodeError:
-        return stream
+        headers = tuple(pair for pair in stream.headers if pair[0] != HEADER)
+        return Reply(stream.status, headers, stream.body.replace(AWAITS_READER, b"", 1))

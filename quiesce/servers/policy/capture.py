@@ -175,8 +175,9 @@ class Capture:
         """Raise Refused(reply_incomplete) if a reply lacks what its server has given such calls.
 
         Gaps in a stream depend on the sample, so repeating those calls would bias training.
+        So does what a reply lacks because its agent has closed it.
         """
-        if not (self._wanted or self.required) or _has_gaps(reply):
+        if not (self._wanted or self.required) or _has_gaps(reply) or reply.is_cut:
             return
         lacking = set(row["missing"].split())
         if len(row["nonfinite_at"]) == len(row["logprobs"]) > 1:

@@ -89,8 +89,8 @@ class LedgerCall:
     Attributes:
         digest: The digest of the request.
         row: The key of its token-capture row.
-        waiting_for: What the call, and so a drain, is waiting for: "upstream", then "row". It is
-            empty once the call is recorded.
+        waiting_for: What the call, and so a drain, is waiting for: "upstream", for a live stream
+            "reader", and then "row". It is empty once the call is recorded.
         task: Produces the reply. It is None once the caller is known to have the reply.
         stream: The reply as it is streamed. Its `head` stays None if the reply is not streamed.
         image_ids: The images in its prompt, once the call is recorded.
@@ -162,7 +162,11 @@ class CallLedger:
     def abandon(self, number: int) -> None:
         """Cancel this call if it is still being generated."""
         call = self.calls.get(number)
-        if call is not None and call.waiting_for == "upstream" and call.task is not None:
+        if (
+            call is not None
+            and call.waiting_for in ("upstream", "reader")
+            and call.task is not None
+        ):
             call.task.cancel()
             self.drop(call)
         self.tokens.progress.pop(number, None)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 from quiesce.servers.http import correction
 from quiesce.servers.policy.model_time import end_silence
@@ -16,9 +16,17 @@ class ReplyStream:
     Attributes:
         head: The status and headers, or None until the first piece arrives.
         correctable: Whether its readers accept a correction, which replaces the reply (W15).
+        is_live: Whether an agent reads it as it arrives, so that it must not get a second sample.
+        awaits_reader: Whether a live stream has been generated, and waits to learn `taken_bytes`.
+        taken_bytes: How much of a live stream the agent has taken, once it has said so.
+        on_taken: Called when it says so.
         ended: Whether the stream has ended.
         broken: Whether it ended before the reply was complete.
     """
+
+    is_live = awaits_reader = False
+    taken_bytes: float | None = None
+    on_taken: Callable[[], None] | None = None
 
     def __init__(self, *, correctable: bool = False) -> None:
         self.head: Reply | None = None
@@ -42,9 +50,27 @@ class ReplyStream:
     def is_replaceable(self) -> bool:
         """Return whether the model call may be retried without corrupting what readers receive.
 
-        That holds if nothing was streamed yet, or if readers accept a replacement at the end.
+        That holds if nothing was streamed yet, or if readers take only the reply at its end.
         """
-        return self.head is None or self.correctable
+        return self.head is None or (self.correctable and not self.is_live)
+
+    def take(self, taken_bytes: float) -> None:
+        """Note how much the agent has taken. Only the first call has an effect."""
+        if self.taken_bytes is None:
+            self.taken_bytes = taken_bytes
+            if self.on_taken is not None:
+                self.on_taken()
+            self._notify_readers()
+
+    async def until_taken(self) -> float:
+        """Tell the reader that the generation has ended, and return how much its agent takes."""
+        if self.taken_bytes is None:
+            self.awaits_reader = True
+            self._pieces.append(correction.AWAITS_READER)
+            self._notify_readers()
+        while self.taken_bytes is None:
+            await self._wait_for_change()
+        return self.taken_bytes
 
     def finish(self, reply: Reply, row_header: tuple[str, str]) -> None:
         """Send the part of `reply` that has not been streamed yet, and end the stream.
@@ -54,7 +80,7 @@ class ReplyStream:
         already been sent with the other headers.
         """
         if self.head is not None:
-            sent = b"".join(self._pieces)
+            sent = b"".join(it for it in self._pieces if it is not correction.AWAITS_READER)
             continues = reply.status == self.head.status and reply.body.startswith(sent)
             as_promised = continues and reply.headers == (*self.head.headers, row_header)
             if self.correctable and not as_promised:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
+from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Any
@@ -27,6 +29,7 @@ from quiesce.servers.policy.request_rewrite import (
     best_effort,
     decodable,
 )
+from quiesce.storage.journal.pieces import CUT
 from quiesce.util.json_values import json_of, mapping
 from quiesce.util.reply import Reply, as_unparsable
 
@@ -52,6 +55,7 @@ class ModelReply:
         unfinished: Whether the server closed the stream before the generation ended.
         events: The data of each event, or None if the reply was not streamed.
         is_long: Whether it is long enough, even without its prompt ids, to process in a thread.
+        cut: For a live stream, returns the reply as far as the agent has taken it.
     """
 
     reply: Reply
@@ -61,6 +65,16 @@ class ModelReply:
     unfinished: bool = False
     events: Sequence[Any] | None = None
     is_long: bool = False
+    cut: Callable[[float], ModelReply] | None = None
+
+    @property
+    def is_cut(self) -> bool:
+        return CUT in self.reply.headers
+
+    @property
+    def is_unread(self) -> bool:
+        """Whether its agent has closed it before any text, so that it is no turn."""
+        return self.is_cut and not sse.has_content(self.reply.body)
 
     @property
     def succeeded(self) -> bool:
@@ -82,7 +96,7 @@ class ModelReply:
 
     def check_finished(self) -> None:
         """Raise Refused for a generation that was cut short, and would look finished (W53)."""
-        if not self.succeeded:
+        if not self.succeeded or self.is_cut:
             return
         if ABORT in (reasons := self.finish_reasons):
             raise Refused(wire.GENERATION_ABORTED, ABORTED)
@@ -151,8 +165,12 @@ async def read(
             len(text.text) > LONG_BYTES, partial(_parse_complete, reply, text, request)
         )
     events = _Events(request, partial(stream.add, head))
-    lost = await _follow(response, events)
+    lost = await _follow(response, events, stream)
+    if events.is_cut:
+        return events.up_to(head, stream.taken_bytes or 0)
     model_reply = await offload_if(events.is_long, partial(events.to_reply, head))
+    if stream.is_live and stream.head is not None:
+        model_reply = evolve(model_reply, cut=partial(events.as_taken, model_reply))
     if lost is not None and not events.ended:
         raise lost
     # Without either header, the end of the body and a lost connection look the same.
@@ -206,21 +224,32 @@ def _parse_complete(reply: Reply, text: Shortened, request: ModelRequest) -> Mod
     return ModelReply(reply, request.format, data, error, is_long=len(text.text) > LONG_BYTES)
 
 
-async def _follow(response: httpx.Response, events: _Events) -> httpx.TransportError | None:
+async def _follow(
+    response: httpx.Response, events: _Events, stream: ReplyStream
+) -> httpx.TransportError | None:
     """Feed the stream to `events`, and return the error if the connection was lost."""
     splitter, lost = sse.EventSplitter(), None
+
+    def stop_if_closed() -> None:
+        if events.can_cut_at(stream.taken_bytes or 0) and not linger.expired():
+            events.is_cut = True
+            linger.reschedule(0.0)
+
     try:
         async with asyncio.timeout(None) as linger:
+            stream.on_taken = stop_if_closed
             async for piece in response.aiter_bytes():
                 count = len(events.parsed)
                 for event in splitter.feed(piece):
                     events.take(event)
-                if events.ended and len(events.parsed) > count:
+                if events.ended and len(events.parsed) > count and not events.is_cut:
                     linger.reschedule(asyncio.get_running_loop().time() + LINGER_S)
     except httpx.TransportError as error:
         lost = error
     except TimeoutError:
         pass
+    finally:
+        stream.on_taken = None
     events.take(splitter.rest())  # the standard drops an unterminated event; many clients do not
     return lost
 
@@ -234,12 +263,17 @@ class _Events:
     Attributes:
         parsed: The parsed data of each event.
         ended: Whether a client would know by now that the reply is complete, or has failed.
+        is_cut: Whether the generation is stopped, because the agent has closed the stream.
     """
+
+    is_cut = False
 
     def __init__(self, request: ModelRequest, forward: Callable[[bytes], None]) -> None:
         self._request, self._forward = request, forward
         self._parsed_bytes = 0
         self._for_the_loop: list[bytes] = []
+        # After each forwarded event: the bytes so far, and the length of `parsed`.
+        self._ends = [(0, 0)]
         self._error: str | None = None
         self.parsed: list[Any] = []
         self.ended = False
@@ -278,6 +312,7 @@ class _Events:
             return
         self._for_the_loop.append(event if stripped == text else sse.with_text(event, stripped))
         if not self.ended:
+            self._ends.append((self._ends[-1][0] + len(self._for_the_loop[-1]), len(self.parsed)))
             self._forward(self._for_the_loop[-1])
 
     def _parse(self, text: bytes) -> Any:
@@ -285,6 +320,30 @@ class _Events:
         shortened = self._request.parser.shorten(text, IN_REPLY)
         self._parsed_bytes += len(shortened.text)
         return shortened.parse()
+
+    def _count_within(self, taken_bytes: float) -> int:
+        return bisect_right(self._ends, (taken_bytes, math.inf)) - 1
+
+    def up_to(self, head: Reply, taken_bytes: float) -> ModelReply:
+        """Return the reply that ends with the last event which the agent has taken."""
+        count = self._count_within(taken_bytes)
+        parsed = self.parsed[: self._ends[count][1]]
+        api = self._request.format
+        reply = Reply(head.status, (*head.headers, CUT), b"".join(self._for_the_loop[:count]))
+        return ModelReply(reply, api, best_effort(partial(api.fold, parsed)), events=parsed)
+
+    def can_cut_at(self, taken_bytes: float) -> bool:
+        """Return False if the rest of the stream may have the token ids or the usage of a part."""
+        part = self.up_to(Reply(200, (), b""), taken_bytes)
+        if not sse.has_content(part.reply.body):
+            return True
+        has_finished = all(part.finish_reasons or [""])
+        return not (has_finished or (self._request.added and part.lacks_token_ids))
+
+    def as_taken(self, whole: ModelReply, taken_bytes: float) -> ModelReply:
+        """Return the whole reply, unless the agent has left some of its text unread."""
+        unread = self._for_the_loop[self._count_within(taken_bytes) : len(self._ends) - 1]
+        return self.up_to(whole.reply, taken_bytes) if sse.has_content(b"".join(unread)) else whole
 
     def to_reply(self, head: Reply) -> ModelReply:
         """Merge the events so far into one reply, with the status and headers of `head`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import re
 from collections.abc import (
     AsyncIterator,
@@ -56,6 +57,7 @@ from quiesce.servers.http.asgi import (
     handle_errors,
     json_response,
     log_raised,
+    number_in,
     parse_caller,
     read_body,
     serve_non_http,
@@ -271,6 +273,8 @@ class PolicyServerCore(Part[CallLedger]):
         numbered = request.method == "POST" or wire.CALL in request.headers
         if scope["path"] == wire.ABANDON:
             work = self._abandon(request)
+        elif scope["path"] == wire.TAKE:
+            work = self._take(request)
         elif scope["path"] == work_reports.ROUTE:
             work = self._report_work(request)
         elif scope["path"] == wire.TRIAL:
@@ -362,6 +366,7 @@ class PolicyServerCore(Part[CallLedger]):
             if wire.RESENT in request.headers:
                 ledger.tokens.interrupted.add(number)
             call.stream.correctable = correction.HEADER in request.headers
+            call.stream.is_live = request.headers.get(correction.HEADER) == correction.LIVE
             call.timer = self._model_time.new_timer()
             work = self._run_call(caller, ledger, call, request, body)
             call.task = asyncio.create_task(work)
@@ -379,6 +384,8 @@ class PolicyServerCore(Part[CallLedger]):
                 return _response_to(request, await _await_reply(call.task), call)
         report = call.work_report if work_reports.HEADER in request.headers else None
         pieces = _pieces(call.stream, gate, report)
+        if call.stream.is_live:
+            head = evolve(head, headers=(*head.headers, (correction.HEADER, correction.LIVE)))
         return _StreamedResponse(call.stream, _with_row(head, call), pieces)
 
     async def _report_work(self, request: Request) -> Response:
@@ -584,16 +591,19 @@ class PolicyServerCore(Part[CallLedger]):
                 ),
             )
             server = self._sampler.known_of(upstream)
+        model_reply = await self._as_taken(call, model_reply, gate)
         if isinstance(model_reply, TokenReply):
-            row = self._capture.row_of_tokens(loop_request, model_reply.reply, model_reply.output)
-            row = {**row, **model_reply.columns}
+            row = {
+                **self._capture.row_of_tokens(loop_request, model_reply.reply, model_reply.output),
+                **model_reply.columns,
+            }
             is_regenerated = model_reply.is_regenerated
         elif is_turn or (request.method == "POST" and mapping(model_reply.data).get("choices")):
             model_reply.check_finished()
             is_regenerated = call_in(request.headers, wire.CALL) in ledger.tokens.interrupted
             if not loop_request.is_trained:
                 return _with_other_model(model_reply.for_the_caller(), loop_request.model)
-            if not model_reply.succeeded:
+            if not model_reply.succeeded or model_reply.is_unread:
                 return model_reply.for_the_caller()
             version = self._label(loop_request, replica, first_label)
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, version))
@@ -622,6 +632,21 @@ class PolicyServerCore(Part[CallLedger]):
         if is_regenerated:
             return evolve(reply, headers=(*reply.headers, (wire.SAMPLED_AGAIN, "yes")))
         return reply
+
+    async def _as_taken(
+        self, call: LedgerCall, reply: ModelReply | TokenReply, gate: GateView
+    ) -> ModelReply | TokenReply:
+        """Wait until the agent has read or closed a live stream, and return what it has taken."""
+        if isinstance(reply, TokenReply) or reply.cut is None or not reply.succeeded:
+            return reply
+        reply.check_finished()
+        if call.last_version is None and not gate.holds_replies:
+            call.last_version = self._updates.current()
+        call.waiting_for = "reader"
+        self.gate.wake_drain()
+        taken_bytes = await call.stream.until_taken()
+        call.waiting_for = "upstream"
+        return reply.cut(taken_bytes)
 
     async def _probe(
         self, caller: CallingRun, upstream: Upstream, request: Request, body: bytes
@@ -785,6 +810,15 @@ class PolicyServerCore(Part[CallLedger]):
         ledger = self._ledgers.entries.get(caller.rollout_id)
         if ledger is not None and number is not None and ledger.run == caller.run:
             ledger.abandon(number)
+        return Response(status_code=httpx.codes.NO_CONTENT)
+
+    async def _take(self, request: Request) -> Response:
+        """Note how much of a live stream the agent has taken (W14)."""
+        caller, number = parse_caller(request.headers), call_in(request.headers, wire.CALL)
+        ledger = self._ledgers.entries.get(caller.rollout_id)
+        if ledger is not None and ledger.run == caller.run and number in ledger.calls:
+            taken_bytes = number_in(request.headers, correction.TAKEN)
+            ledger.calls[number].stream.take(math.inf if taken_bytes is None else taken_bytes)
         return Response(status_code=httpx.codes.NO_CONTENT)
 
     # -- the trainer's messages ----------------------------------------------------------------
@@ -1084,10 +1118,10 @@ async def _pieces(
 ) -> AsyncIterator[bytes]:
     """Yield a streamed model reply's bytes, waiting while a pause holds back replies.
 
-    A stream that has already ended is not held back. `report` gives its trailer, if it gets one.
+    One that has already been generated is not held back. `report` gives its trailer, if it has one.
     """
     async for piece in stream.read():
-        await gate.until(lambda: stream.ended or not gate.holds_replies)
+        await gate.until(lambda: stream.ended or stream.awaits_reader or not gate.holds_replies)
         if stream.broken:
             return
         yield piece

@@ -24,6 +24,7 @@ from quiesce.participants.gym.protocol import branching, ends, recovery, weights
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.model_routes import generates, suits_any_replica
 from quiesce.replay import other_hosts
+from quiesce.replay.other_hosts import OnPiece
 from quiesce.replay.work_time import OpenCall, Work
 from quiesce.servers.hold.gate import GateView
 from quiesce.servers.http import correction
@@ -388,6 +389,7 @@ class CallSender:
         `place` says what the run waits for meanwhile, such as the model. `is_charged` says whether
         the request is the agent's own, so that its time counts on the run's clock.
         """
+        on_piece = await self._begin_try(entry, request)
         self._move(entry, place)
         router = self._router
         ours, stale = (
@@ -397,6 +399,10 @@ class CallSender:
         request.headers = httpx.Headers(replace_headers(request.headers.raw, ours, without=stale))
         server = router.server_for(entry.server, self._run.rollout_id)
         router.send_to(server, request)
+        # This transport returns nothing until the response has ended.
+        is_whole = isinstance(router.transports[server], httpx.ASGITransport)
+        if on_piece is not None and entry.call is not None and not is_whole:
+            request.headers[correction.HEADER] = correction.LIVE
         call = self._run.clock.call(entry.number)
         if is_charged:
             has_reports = entry.call is not None or work.HEADER in request.headers
@@ -407,7 +413,7 @@ class CallSender:
         try:
             async with router.canceller.calling(server):
                 response = await router.transports[server].handle_async_request(request)
-                content, report = await _read(response, call)
+                content, report = await _read(response, call, on_piece)
         except TimeoutError:
             self._note_interruption(entry)
             return (
@@ -434,6 +440,10 @@ class CallSender:
         if entry.call is None and reply.good:
             router.retries.record_tool_success(entry.server, path_of(entry))
         return reply, dict(reply.headers), False
+
+    async def _begin_try(self, _entry: Entry, _request: httpx.Request, /) -> OnPiece | None:
+        """Return what gets the pieces of this try's reply, if its agent reads them live."""
+        return None
 
     def _note_interruption(self, entry: Entry) -> None:
         if entry.call is not None:
@@ -567,19 +577,21 @@ def kind_at_policy(request: httpx.Request) -> call_errors.Kind | None:
     return "query" if suits_any_replica(scope) else None
 
 
-async def _read(response: httpx.Response, call: OpenCall) -> tuple[bytes, str]:
+async def _read(
+    response: httpx.Response, call: OpenCall, on_piece: OnPiece | None
+) -> tuple[bytes, str]:
     """Return a response's body, and remove and return its server's report of the work."""
     report = response.headers.pop(work.HEADER, "")
-    pieces = []
     async with contextlib.aclosing(response):
         if has_whole_body(response):
-            pieces.append(await read_content(response))
+            body = await read_content(response)
         else:
             call.mark_head_received()
+            pieces = other_hosts.Body(response.status_code, response.headers.raw, on_piece)
             async for piece in response.aiter_bytes():
-                pieces.append(piece)
                 call.mark_received(is_stream="content-length" not in response.headers)
-    body = b"".join(pieces)
+                pieces.add(piece)
+            body = pieces.reply().body
     return (body, report) if report else work.split_trailer(body)
 
 

@@ -147,6 +147,7 @@ class Setback:
             is sooner than usual.
         failed: The call that it has last gone back to.
         suspects: By position, the calls that may have caused an outage, for its next run.
+        broken_streams: By request, how often a failure has ended a stream that it was reading.
     """
 
     waited_s: float = 0.0
@@ -156,6 +157,7 @@ class Setback:
     failed: FailedCall | None = None
     suspects: dict[Position, Tries] = field(factory=dict)
     suspicion: Suspicion | None = None
+    broken_streams: Counter[str] = field(factory=Counter)
 
     @property
     def tool_waited_s(self) -> float:

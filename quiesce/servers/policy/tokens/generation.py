@@ -408,6 +408,7 @@ async def _chunks(
         raise Unsupported(f"generating from tokens returned status {response.status_code}")
     request = call.loop_request
     streams = call.stream.correctable and request.format.streams(request.options or {})
+    call.stream.is_live = False  # The reply is written only once it is complete.
     splitter, keep_alive_at_s, linger_s = sse.EventSplitter(), -math.inf, None
     pieces = response.aiter_bytes()
     while True:

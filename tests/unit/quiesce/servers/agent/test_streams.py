@@ -12,6 +12,7 @@ import pytest
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.servers.agent.calls import response_of
+from quiesce.servers.agent.run_streams import MAX_BROKEN_STREAMS
 from quiesce.util.reply import Reply
 from tests.gym_world import GymHarness, code, drain, fence, lines, prepare, release, until
 from tests.streaming import (
@@ -59,13 +60,12 @@ def nothing_heard():
     HEARD.clear()
 
 
-def test_a_loop_receives_a_stream_only_once_it_is_complete(tmp_path):
+def test_a_loop_receives_each_piece_as_it_arrives(tmp_path):
     async def main(world, model):
         run = asyncio.create_task(world.run(task={"turns": 1}))
         await until(lambda: model.calls)
         model.say(chunk("a", 1))
-        await settle()
-        assert HEARD == []
+        await until(lambda: HEARD == ["a"])
         model.say(chunk("b", 2), DONE, None)
         reply = await run
         assert (reply.result, reply.error) == (["a", "b", "1"], None)
@@ -82,11 +82,12 @@ def test_a_restore_replays_a_complete_stream_and_resends_the_one_in_flight(tmp_p
         killed = world.start(task={"turns": 2})
         await until(lambda: len(model.calls) == 2)
         model.say(chunk("c", 3))
+        await until(lambda: "c" in HEARD)
         by = fence(1)
         snapshot, saved = await world.save(by, drain="none")
         model.say(chunk("x", 4))  # This arrives during the hold, so the loop does not receive it.
         await settle()
-        assert HEARD == ["a", "b"]
+        assert HEARD == ["a", "b", "c"]
         [journal] = lines(world.root / snapshot / "gym/agent/agent0/journals.jsonl")
         # The journal has all of the first stream and none of the second.
         assert json.dumps(journal).count("[DONE]") == 1
@@ -100,7 +101,7 @@ def test_a_restore_replays_a_complete_stream_and_resends_the_one_in_flight(tmp_p
             task={"turns": 2},
         )  # fmt: skip
         assert (reply.result, reply.replayed) == (["a", "b", "1", "d", "e", "3"], 1)
-        assert HEARD == ["a", "b", "a", "b", "d", "e"]
+        assert HEARD == ["a", "b", "c", "a", "b", "d", "e"]
         assert reply.rows == ("p7_g2/call-1", "p7_g2-a1/call-2")
         assert len(again.counter.applied) == 1  # The first tool call was not repeated.
 
@@ -112,11 +113,12 @@ def test_a_held_stream_continues_after_the_release(tmp_path):
         run = asyncio.create_task(world.run(task={"turns": 1}))
         await until(lambda: model.calls)
         model.say(chunk("a", 1))
+        await until(lambda: HEARD)
         by = fence(1)
         await world.save(by, drain="none")
         model.say(chunk("b", 2), DONE, None)
         await settle()
-        assert HEARD == []
+        assert HEARD == ["a"]
         await world.release(by)
         assert (await run).result == ["a", "b", "1"]
 
@@ -130,12 +132,13 @@ def test_a_closed_agent_forwards_no_model_output_to_the_loop(tmp_path):
         run = asyncio.create_task(world.run(task={"turns": 1}))
         await until(lambda: model.calls)
         model.say(chunk("a", 1))
+        await until(lambda: HEARD)
         by = fence(1)
         await world.ask("agent", "prepare", prepare(by, drain="none"))
         assert (await world.ask("agent", "drain", drain(by))).quiet
         model.say(chunk("b", 2), DONE, None)
         await settle()
-        assert HEARD == []
+        assert HEARD == ["a"]
         assert (await world.ask("agent", "drain", drain(by))).quiet
         await world.ask("agent", "resume", release(by))
         assert (await run).result == ["a", "b", "1"]
@@ -143,22 +146,24 @@ def test_a_closed_agent_forwards_no_model_output_to_the_loop(tmp_path):
     play(tmp_path, main, listen)
 
 
-def test_a_stream_that_ends_during_the_drain_is_saved_as_a_turn(tmp_path):
+def test_a_drain_waits_for_a_streams_generation_and_not_for_its_reader(tmp_path):
     async def main(world, model):
         run = world.start(task={"turns": 2})
         await until(lambda: model.calls)
         model.say(chunk("a", 1))
+        await until(lambda: HEARD)
         by = fence(1)
         closing = asyncio.create_task(world.close(by))
         await until(lambda: world.agent.gate.closed)
+        await settle()
+        assert not closing.done()
         model.say(chunk("b", 2), DONE, None)
         await closing
-        reports = await world.commit(by)
-        [line] = reports["agent"].continuations
-        assert line.last_committed_model_call_id == "call-1"
+        await world.commit(by)
         model.will_say("c")
         await world.release(by)
         assert (await run).json()["result"] == ["a", "b", "1", "c", "3"]
+        assert len(model.asked) == 2
 
     play(tmp_path, main, listen)
 
@@ -174,14 +179,17 @@ def test_a_stream_that_breaks_before_its_first_word_is_retried(tmp_path):
     play(tmp_path, main, listen)
 
 
-def test_a_stream_that_breaks_halfway_is_retried_and_leaves_one_row(tmp_path):
+def test_a_stream_that_breaks_halfway_is_replaced_and_never_spliced(tmp_path):
     async def main(world, model):
         model.will_say("a")
-        model.will_say("b", "c", end=["break"])
+        model.will_say("b", "c", end=[])
         model.will_say("d", "e")
-        reply = await world.run(task={"turns": 2})
+        run = asyncio.create_task(world.run(task={"turns": 2}))
+        await until(lambda: "c" in HEARD)
+        model.say("break")
+        reply = await run
         assert (reply.result, reply.error) == (["a", "1", "d", "e", "3"], None)
-        assert HEARD == ["a", "d", "e"]
+        assert HEARD == ["a", "b", "c", "a", "d", "e"]
         assert reply.rows == ("p7_g2/call-1", "p7_g2/call-2")
         assert set(world.sink.rows) == set(reply.rows)
         assert len(world.counter.applied) == 2
@@ -190,15 +198,31 @@ def test_a_stream_that_breaks_halfway_is_retried_and_leaves_one_row(tmp_path):
     play(tmp_path, main, listen)
 
 
-def test_a_stream_that_the_loop_closes_early_is_recorded_completely_and_marked(tmp_path):
+@pytest.mark.parametrize("end", [(DONE, None), ()], ids=["generated", "generating"])
+def test_a_stream_that_the_loop_closes_early_is_recorded_as_far_as_it_has_read(tmp_path, end):
     async def main(world, model):
-        model.will_say("a", "b")
+        model.will_say("a", "b", end=end)
         reply = await world.run(task={})
-        assert (reply.result, reply.rows) == ("a", ("p7_g2/call-1",))
-        assert world.sink.rows["p7_g2/call-1"]["token_ids"] == [0, 1]
-        assert list(reply.resumptions) == [wire.UNCERTAIN_TURNS]
+        assert (reply.result, reply.rows, reply.resumptions) == ("a", ("p7_g2/call-1",), {})
+        assert world.sink.rows["p7_g2/call-1"]["token_ids"] == [0]
 
     play(tmp_path, main, listen_to_one_word)
+
+
+def test_a_stream_that_keeps_breaking_ends_in_an_error(tmp_path):
+    async def main(world, model):
+        run = asyncio.create_task(world.run(task={"turns": 1}))
+        for number in range(MAX_BROKEN_STREAMS):
+            await until(lambda: len(model.calls) > number)  # noqa: B023
+            model.say(chunk("a", 1))
+            await until(lambda: len(HEARD) > number)  # noqa: B023
+            model.say("break")
+        model.script = [[chunk("b", 2), "break"]] * 10
+        reply = await run
+        assert ("502" in reply.error, reply.rows) == (True, ())
+        assert HEARD == ["a"] * MAX_BROKEN_STREAMS
+
+    play(tmp_path, main, listen)
 
 
 def test_the_stream_of_a_retired_run_is_abandoned(tmp_path):

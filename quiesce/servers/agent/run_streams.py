@@ -1,0 +1,208 @@
+"""Follows the streams of one run, from their first pieces until their outcomes are recorded (W14).
+
+The agent never gets pieces of two samples. If one is lost midway, a new run takes over, and replays
+the rollout up to that call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Protocol
+
+import httpx
+
+from quiesce.participants.gym.protocol import wire
+from quiesce.replay.event_stream import EventStream
+from quiesce.replay.other_hosts import OnPiece
+from quiesce.servers.agent.runs import LoopRun
+from quiesce.servers.agent.streams import LiveStream, SavedStream, Stream
+from quiesce.servers.hold.gate import GateView
+from quiesce.servers.runs.calls import Outcome, error_code_of
+from quiesce.servers.runs.retries import Retries
+from quiesce.servers.runs.rollout_states import GATE, STATELESS
+from quiesce.storage.journal.journal import Entry
+from quiesce.storage.journal.pieces import CUT, piece_times_s, with_piece_times
+from quiesce.util.reply import Reply
+
+MAX_BROKEN_STREAMS = 3  # The agent then gets that reply whole, or its error.
+
+
+class Calls(Protocol):
+    """What streams need from their run's `OutgoingCalls`."""
+
+    def task_of(self, number: int) -> asyncio.Task[None] | None: ...
+
+    async def tell_taken(self, entry: Entry, taken_bytes: int | None) -> None: ...
+
+
+class RunStreams:
+    """The streamed replies of one run.
+
+    Attributes:
+        open: By call, those whose outcomes the agent has yet to get.
+    """
+
+    def __init__(self, run: LoopRun, gate: GateView, retries: Retries, calls: Calls) -> None:
+        self.open: dict[int, Stream] = {}
+        self._run = run
+        self._gate = gate
+        self._retries = retries
+        self._calls = calls
+        self._judges: dict[int, asyncio.Timeout] = {}  # what ends each call to a judge
+        self._readers: tuple[EventStream, ...] = ()  # those that may be open
+        self._whole_turns: tuple[EventStream, ...] = ()  # those that may have unread text
+
+    # -- the agent's side ----------------------------------------------------------------------
+
+    def open_saved(self, entry: Entry) -> None:
+        """Let the agent read a saved reply in pieces, if the saved run has done so."""
+        if entry.abandoned or entry.outcome is None or not piece_times_s(entry.outcome):
+            return
+        reply = self._run.journal.revealed(entry, entry.outcome)
+        assert isinstance(reply, Reply)
+        stream = self.open[entry.number] = SavedStream(self._run, entry, reply)
+        if self._run.saved_calls is None:
+            stream.enqueue_saved_pieces()
+
+    def follow(self, entry: Entry, receive: Callable[[Outcome], Reply]) -> None:
+        """End a stream with what `receive` returns or raises for its call's outcome."""
+        stream = self.open[entry.number]
+        assert stream.reader is not None
+        assert stream.outcome is not None
+        self._readers = (*(it for it in self._readers if not it.is_closed), stream.reader)
+
+        def finish(outcome: asyncio.Future[Any]) -> None:
+            del self.open[entry.number]
+            try:
+                stream.finish(receive(outcome.result()))
+            except Exception as error:  # noqa: BLE001  # The agent's next read raises it.
+                stream.finish(error)
+
+        stream.outcome.add_done_callback(finish)
+
+    def note_whole_turn(self, reader: EventStream) -> None:
+        """Note a turn that was recorded before the agent began to read it, as in token mode."""
+        self._whole_turns = (*(it for it in self._whole_turns if it.has_unread_content), reader)
+
+    @property
+    def has_unread_turn(self) -> bool:
+        return any(it.taken_bytes and it.has_unread_content for it in self._whole_turns)
+
+    async def close(self) -> None:
+        """Close the streams that the agent has left open, and wait until they are recorded."""
+        for reader in self._readers:
+            reader.close()
+        outcomes = [it.outcome for it in self.open.values() if it.outcome is not None]
+        if outcomes and not self._run.over:
+            await asyncio.wait(outcomes)
+
+    def fail(self) -> None:
+        """Wake the readers of a run that is over."""
+        for reader in self._readers:
+            reader.end(httpx.TransportError(self._run.why_over))
+        self._readers = ()
+
+    # -- the server's side ---------------------------------------------------------------------
+
+    async def begin_try(self, entry: Entry, request: httpx.Request) -> OnPiece | None:
+        """Return what gets the pieces of a try. Raises Refused if the agent has read another."""
+        run = self._run
+        if run.recover is None or not (entry.call or entry.number in self._judges):
+            return None
+        if isinstance(earlier := self.open.get(entry.number), LiveStream):
+            earlier.stop()
+            if earlier.reader is not None:
+                self._count_break(entry, earlier)
+                self._move(entry, GATE)
+                await self._gate.until_open()
+                raise await run.go_back_to_lost_stream()
+        if b"stream" not in request.content and b"stream" not in request.url.raw_path:
+            return None
+        breaks = self._retries.setback_of(run.rollout_id).broken_streams[entry.digest]
+        stream = LiveStream(run, entry, is_handed_over=breaks < MAX_BROKEN_STREAMS)
+        stream.on_taken = partial(self._on_taken, entry)
+        stream.on_generated = partial(self._on_generated, entry)
+        self.open[entry.number] = stream
+        return stream.feed
+
+    def _count_break(self, entry: Entry, stream: LiveStream) -> None:
+        """Count a lost stream, unless a pause has ended it. A reply may span many of those."""
+        run = self._run
+        if run.clock.holds.released_s < stream.began_s and not self._gate.closed:
+            setback = self._retries.setback_of(run.rollout_id)
+            setback.broken_streams[entry.digest] += 1
+            self._retries.setbacks[run.rollout_id] = setback
+
+    def _on_generated(self, entry: Entry) -> None:
+        self._run.clock.call(entry.number).wait_for_reader()
+        self._move(entry, GATE)  # No save waits for a slow reader.
+
+    def _on_taken(self, entry: Entry, taken_bytes: int | None) -> None:
+        if self._run.over or (sending := self._calls.task_of(entry.number)) is None:
+            return
+        call = self._run.clock.call(entry.number)
+        if call.is_read_live:
+            call.finish(call.estimate.worked_s)
+        if (scope := self._judges.get(entry.number)) is not None:
+            scope.reschedule(0.0)
+        elif entry.call is not None:
+            telling = asyncio.create_task(self._calls.tell_taken(entry, taken_bytes))
+            sending.add_done_callback(lambda _: telling.cancel())
+
+    def _move(self, entry: Entry, place: str) -> None:
+        self._run.move(entry.number, place if entry.call else STATELESS)
+        self._gate.wake_drain()
+
+    async def until_closed(self, entry: Entry, sending: Awaitable[Outcome]) -> Outcome:
+        """Return the outcome of a call to a judge, or its stream as the agent has closed it."""
+        try:
+            async with asyncio.timeout(None) as scope:
+                self._judges[entry.number] = scope
+                return await sending
+        except TimeoutError:
+            stream = self.open.get(entry.number)
+            if not (scope.expired() and isinstance(stream, LiveStream)):
+                raise
+            return stream.cut()
+        finally:
+            del self._judges[entry.number]
+
+    async def until_closed_are_recorded(self, entry: Entry) -> None:
+        """Let a new call wait for the replies that its agent has closed, which it may build on."""
+        closed = (n for n, it in self.open.items() if isinstance(it, LiveStream) and it.is_closed)
+        if tasks := list(filter(None, map(self._calls.task_of, closed))):
+            self._move(entry, GATE)
+            await asyncio.wait(tasks)
+
+    def end_try(self, entry: Entry) -> None:
+        if isinstance(stream := self.open.get(entry.number), LiveStream):
+            stream.stop()
+
+    async def settle(
+        self, entry: Entry, outcome: Outcome, record: Callable[[Outcome], None]
+    ) -> Outcome:
+        """Record a call's outcome. Raises Refused unless it continues what the agent has read."""
+        stream = self.open.get(entry.number)
+        is_read = isinstance(stream, LiveStream) and stream.reader is not None
+        # Without retries of its own, this server relies on those of the policy server.
+        is_broken = error_code_of(outcome) == wire.UNREACHABLE and not self._retries.repeats
+        if isinstance(stream, LiveStream) and is_read and is_broken:
+            self._count_break(entry, stream)
+            raise await self._run.go_back_to_lost_stream()
+        if not isinstance(outcome, Reply) or not (is_read or CUT in outcome.headers):
+            record(outcome)
+            return outcome
+        if not (isinstance(stream, LiveStream) and is_read):
+            # An earlier run has closed it, and a replay checks that this one does so too.
+            record(with_piece_times(outcome, 0.0, 0.0))
+        elif (recorded := stream.to_record(outcome)) is not None:
+            record(recorded)
+            return recorded
+        else:
+            record(outcome)
+            if outcome.good:
+                self._count_break(entry, stream)
+                self._run.reject_reply(entry, "it has read another reply than the recorded one")
+        raise await self._run.go_back_to_lost_stream()

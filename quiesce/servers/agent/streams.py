@@ -1,0 +1,250 @@
+"""Gives an agent one streamed reply piece by piece, from its server or from the journal (W14)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import re
+from collections.abc import Callable, Iterator
+from contextvars import Context
+from typing import Any
+
+import httpx
+
+from quiesce.models.apis import sse
+from quiesce.replay.catch_up import SLACK_S
+from quiesce.replay.event_stream import EventStream
+from quiesce.servers.agent.runs import LoopRun
+from quiesce.servers.http import correction
+from quiesce.storage.journal.journal import Entry
+from quiesce.storage.journal.pieces import CUT, piece_times_s, with_piece_times
+from quiesce.util.reply import Reply
+
+MIN_GAP_S = 0.1  # between two pieces of a saved reply whose events the journal lacks
+# What follows these waits until the reply is judged and recorded.
+_WITHHELD = re.compile(rb'\A\s*(: x-quiesce-|data: ?\[DONE\])|"error": ?[{"]')
+
+
+class Stream:
+    """One call whose reply the agent reads piece by piece. Subclasses supply the pieces.
+
+    Attributes:
+        reader: The agent's end, from the first piece on.
+        outcome: From then on, the future that gets the call's outcome as an event of the run.
+    """
+
+    reader: EventStream | None = None
+    outcome: asyncio.Future[Any] | None = None
+
+    def __init__(self, run: LoopRun, entry: Entry, head: Reply, body: bytes | bytearray) -> None:
+        self._run = run
+        self._entry = entry
+        self._head = head
+        self._body = body
+
+    @property
+    def has_pieces(self) -> bool:
+        return bool(self._body)
+
+    def release(self, size: int) -> None:
+        """Let the agent read up to this many bytes."""
+        if self.reader is None:
+            self.reader = EventStream(self._head, self, self._run.scheduler)
+            self.outcome = self._run.scheduler.begin_stream(self._entry.number, self.reader)
+        if size > self.reader.size:
+            self.reader.add(bytes(self._body[self.reader.size : size]))
+
+    def finish(self, outcome: Reply | Exception) -> None:
+        """Give the agent the rest of the call's outcome."""
+        assert self.reader is not None
+        if isinstance(outcome, Exception):
+            self.reader.end(outcome)
+            return
+        self.reader.add(outcome.body[self.reader.size :])
+        if CUT not in outcome.headers:
+            self.reader.end()
+
+    def note_wait(self) -> None:
+        self._on_loop(self._on_wait)
+
+    def note_close(self) -> None:
+        self._on_loop(self._on_close)
+
+    def _on_wait(self) -> None: ...
+
+    def _on_close(self) -> None: ...
+
+    def _on_loop(self, callback: Callable[..., None], *args: object) -> None:
+        """Call this outside the run, because a replay does not repeat it at the same point."""
+        loop = self._run.scheduler.loop
+        if loop.is_this_thread():
+            Context().run(callback, *args)
+        else:
+            with contextlib.suppress(RuntimeError):  # The loop has closed.
+                Context().run(loop.call_soon_threadsafe, callback, *args)
+
+
+class LiveStream(Stream):
+    """One try of a call, whose server is still sending.
+
+    Attributes:
+        on_taken: Tells the server how much the agent has taken, or None for all of it.
+        on_generated: Called when the server begins to wait for that.
+        is_taken: Whether `on_taken` has been called.
+    """
+
+    on_taken: Callable[[int | None], None]
+    on_generated: Callable[[], None]
+    is_taken = False
+    _body: bytearray
+
+    def __init__(self, run: LoopRun, entry: Entry, *, is_handed_over: bool) -> None:
+        super().__init__(run, entry, Reply(httpx.codes.OK, (), b""), bytearray())
+        self.began_s: float = run.scheduler.loop.real_time()
+        self._is_handed_over = is_handed_over
+        self._call = run.clock.call(entry.number)
+        self._splitter = sse.EventSplitter()
+        self._blank = b""
+        self._is_withholding = self._is_generated = self._is_stopped = False
+        self._times_s: list[float] = []
+
+    @property
+    def is_closed(self) -> bool:
+        return self.reader is not None and self.reader.is_closed
+
+    def feed(self, head: Reply, piece: bytes) -> bool:
+        """Take a piece from the server, in any thread. Return whether more are wanted."""
+        if self._entry.call is None or (correction.HEADER, correction.LIVE) in head.headers:
+            self._on_loop(self._add, head, piece)
+        return not (self._is_stopped or self.is_closed)
+
+    def stop(self) -> None:
+        """Hand over no more pieces, because the try has ended."""
+        self._is_stopped = True
+        self._run.scheduler.drop_piece(self._entry.number)
+
+    def _add(self, head: Reply, piece: bytes) -> None:
+        size = len(self._body)
+        for event in () if self._is_stopped else self._splitter.feed(piece):
+            if event.endswith(correction.AWAITS_READER):
+                self._is_generated = True
+                self.on_generated()
+            self._is_withholding |= bool(_WITHHELD.search(event)) or sse.is_error(event)
+            if not event.strip():  # It may begin a trailer.
+                self._blank += event
+            elif self._is_handed_over and not self._is_withholding:
+                self._body += self._blank + event
+                self._blank = b""
+        if len(self._body) > size:
+            self._head = head
+            self._call.is_read_live = True
+            self._run.scheduler.enqueue_piece(self._entry.number, len(self._body), self.release)
+        self._on_wait()
+
+    def release(self, size: int) -> None:
+        self._times_s = [*self._times_s[:1], self._call.estimate.worked_s]
+        super().release(size)
+
+    def note_wait(self) -> None:
+        if self._is_generated:
+            super().note_wait()
+
+    def _on_wait(self) -> None:
+        reader = self.reader
+        wants_more = reader is not None and reader.is_waiting
+        has_all = reader is not None and reader.taken_bytes == len(self._body)
+        if self._is_generated and (not self._body or (wants_more and has_all)):
+            self._take(None)
+
+    def _on_close(self) -> None:
+        assert self.reader is not None
+        self._take(self.reader.taken_bytes)
+
+    def _take(self, taken_bytes: int | None) -> None:
+        if not (self.is_taken or self._is_stopped):
+            self.is_taken = True
+            self.on_taken(taken_bytes)
+
+    def cut(self) -> Reply:
+        """Return the reply as far as the agent has taken it."""
+        assert self.reader is not None
+        body = bytes(self._body[: self.reader.taken_bytes])
+        return Reply(self._head.status, (*self._head.headers, CUT), body)
+
+    def to_record(self, reply: Reply) -> Reply | None:
+        """Return the call's reply with its times, or None if the agent has read another."""
+        assert self.reader is not None
+        is_closed = self.reader.is_closed
+        size = self.reader.taken_bytes if is_closed else self.reader.size
+        if not (reply.good and reply.body.startswith(self._body[:size])):
+            return None
+        # An earlier run may have taken another part of it.
+        if CUT in reply.headers and not (is_closed and len(reply.body) == size):
+            return None
+        if is_closed and self._entry.call and _has_unread_text(reply, size):
+            return None
+        return with_piece_times(reply, self._times_s[0], self._times_s[-1])
+
+
+class SavedStream(Stream):
+    """A reply from the journal, of which the agent has to take what the saved run took."""
+
+    def __init__(self, run: LoopRun, entry: Entry, reply: Reply) -> None:
+        super().__init__(run, entry, reply, reply.body)
+        self._is_cut = CUT in reply.headers
+        self._is_finished = False
+
+    def enqueue_saved_pieces(self) -> None:
+        scheduler = self._run.scheduler
+        for event in self._run.saved_pieces.pop(self._entry.number, ()):
+            scheduler.enqueue_piece(event.number, event.size, self.release, is_saved=True)
+
+    def pieces(self) -> Iterator[tuple[float, int]]:
+        """Yield the time and the size of each further piece, at an even pace."""
+        first_s, last_s = piece_times_s(self._head) or (0.0, 0.0)
+        sizes = list(itertools.accumulate(map(len, sse.split_events(bytes(self._body)))))
+        # A complete reply had its last event only once it was recorded.
+        sizes = (sizes if self._is_cut else sizes[:-1]) or [0]
+        gap_s = (last_s - first_s) / max(1, len(sizes) - 1)
+        next_s = first_s
+        for position, size in enumerate(sizes):
+            at_s = first_s + position * gap_s
+            is_new = self.reader is None or size > self.reader.size
+            if is_new and (at_s >= next_s or size == sizes[-1]):
+                next_s = at_s + MIN_GAP_S
+                yield at_s, size
+
+    def finish(self, outcome: Reply | Exception) -> None:
+        super().finish(outcome)
+        self._is_finished = True
+        if self.reader is not None and self.reader.is_waiting:
+            self.note_wait()
+
+    def note_wait(self) -> None:
+        if self._is_cut and self._is_finished:
+            super().note_wait()
+
+    def _on_wait(self) -> None:
+        # The saved run may have waited here too, until a time limit ended that.
+        loop = self._run.scheduler.loop
+        loop.real_call_at(loop.real_time() + SLACK_S, self._reject_if_waiting)
+
+    def _reject_if_waiting(self) -> None:
+        if self.reader is not None and not self.reader.is_closed:
+            self._reject("more")
+
+    def _on_close(self) -> None:
+        assert self.reader is not None
+        if self._entry.committed and _has_unread_text(self._head, self.reader.taken_bytes):
+            self._reject("less")
+
+    def _reject(self, amount: str) -> None:
+        if not self._run.over:
+            self._run.reject_reply(self._entry, f"it reads {amount} of its saved reply")
+
+
+def _has_unread_text(reply: Reply, taken_bytes: int) -> bool:
+    unread = list(sse.split_events(reply.body[taken_bytes:]))
+    # In some APIs, the last event of a complete reply repeats all its text.
+    return sse.has_content(b"".join(unread if CUT in reply.headers else unread[:-1]))

@@ -1,0 +1,51 @@
+"""What a journal records of a reply that its agent has read while it was being generated."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+
+from attrs import evolve
+
+from quiesce.storage.journal.journal import PIECE, Failure, Record
+from quiesce.util.reply import Reply
+
+# On such a reply: after how many milliseconds the agent got its first piece, and its last.
+PIECE_TIMES = "x-quiesce-piece-times"
+CUT = "x-quiesce-cut", "yes"  # on one that ends where its agent has closed it
+
+
+def with_piece_times(reply: Reply, first_s: float, last_s: float) -> Reply:
+    header = PIECE_TIMES, f"{round(first_s * 1e3)} {round(last_s * 1e3)}"
+    return Reply(reply.status, (*reply.headers, header), reply.body)
+
+
+def piece_times_s(outcome: Reply | Failure | None) -> tuple[float, float] | None:
+    """Return the times of a reply's first and last piece, or None if it arrived whole."""
+    times = dict(outcome.headers).get(PIECE_TIMES) if isinstance(outcome, Reply) else None
+    if times is None:
+        return None
+    first_ms, last_ms = map(int, times.split())
+    return first_ms / 1e3, last_ms / 1e3
+
+
+def without_lost_pieces(record: Record) -> Record:
+    """Return the journal without the events of pieces whose reply it lacks."""
+    numbers = {event.number for event in record.events if event.kind == PIECE}
+    lost = {number for number in numbers if not piece_times_s(record.entries[number - 1].outcome)}
+    if not lost:
+        return record
+    dropped = [
+        position
+        for position, event in enumerate(record.events, 1)
+        if event.kind == PIECE and event.number in lost
+    ]
+
+    def renumber(count: int) -> int:
+        return count - bisect_right(dropped, count)
+
+    return evolve(
+        record,
+        events=tuple(e for e in record.events if not (e.kind == PIECE and e.number in lost)),
+        forks=tuple(fork._replace(event=renumber(fork.event)) for fork in record.forks),
+        handovers=tuple(it._replace(delivered=renumber(it.delivered)) for it in record.handovers),
+    )
