@@ -27,6 +27,7 @@ class CatchUp:
     Attributes:
         is_active: Whether the run has yet to get its first new outcome, or keeps an earlier date.
         keeps_date: Whether its clocks continue from those of its journal, and never catch up.
+        overlaps_calls: Whether unfinished calls are sent again while saved time still passes.
         lag_ns: How far its monotonic clocks are behind.
         wall_lag_ns: The same for its calendar.
         left_s: How much time it may still skip.
@@ -38,6 +39,7 @@ class CatchUp:
     left_s = 0.0
     is_observed = False
     keeps_date = False
+    overlaps_calls = True
     _slack_s = SLACK_S
 
     def __init__(self, beginning: Beginning, real_s: Callable[[], float]) -> None:

@@ -14,7 +14,7 @@ import inspect
 import os
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context
-from time import monotonic  # the real ones: patches leave this package alone
+from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 
 from quiesce.participants.local import sharing

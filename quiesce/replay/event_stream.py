@@ -25,7 +25,7 @@ from quiesce.util.reply import Reply
 EXTENSION = "quiesce_event_stream"  # of an `httpx.Response`
 
 
-class Observer(Protocol):
+class StreamObserver(Protocol):
     """Learns what the reader of a stream does. It is called in any thread."""
 
     def note_wait(self) -> None:
@@ -44,7 +44,9 @@ class EventStream:
         is_waiting: Whether the reader waits for another event.
     """
 
-    def __init__(self, head: Reply, observer: Observer | None = None, run: Any = None) -> None:
+    def __init__(
+        self, head: Reply, observer: StreamObserver | None = None, run: Any = None
+    ) -> None:
         self.head = head
         self.observer = observer
         self.size = self.taken_bytes = 0
@@ -181,7 +183,7 @@ def converted_error(library: Any, error: httpx.TransportError, request: Any) -> 
 
 @functools.cache
 def _body_class(library: Any) -> Any:
-    class Body(library.SyncByteStream, library.AsyncByteStream):  # type: ignore[misc]
+    class _Body(library.SyncByteStream, library.AsyncByteStream):  # type: ignore[misc]
         """It is no generator, whose finalizer would run at a time that no replay repeats."""
 
         def __init__(self, stream: EventStream, request: Any) -> None:
@@ -221,4 +223,4 @@ def _body_class(library: Any) -> Any:
         async def aclose(self) -> None:
             self.close()
 
-    return Body
+    return _Body

@@ -126,7 +126,7 @@ async def send(request: httpx.Request, on_piece: OnPiece | None = None) -> Reply
     return converted(outcome, masked)
 
 
-class Body:
+class ArrivingBody:
     """Collects a response, and passes its pieces on if it is an event stream."""
 
     def __init__(self, status: int, headers: Any, on_piece: OnPiece | None) -> None:

@@ -611,7 +611,8 @@ class Scheduler(RunState):
         if wait_s := self.wait_s((event.at_us + event.ahead_us) / 1e6):
             self.is_pacing = True
             self._check_again(min(wait_s, PACING_CHECK_S))
-            if not self.catch_up.left_s:  # The calls that are sent again have the true time.
+            # The calls that are sent again have the true time.
+            if self.clock.calls and self.catch_up.overlaps_calls and not self.catch_up.left_s:
                 self.may_send.set()
         return bool(wait_s)
 

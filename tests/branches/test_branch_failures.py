@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import json
 import random
-import time
 
 import pytest
 
@@ -150,13 +149,13 @@ async def test_a_fork_has_the_deadline_of_its_parent_at_that_turn(root):
 
 
 @simulated
-async def test_going_back_keeps_the_random_numbers_and_clock_of_a_restored_run(root):
-    """A loop that uses threads and clocks goes back, continues and restores without a mismatch."""
+async def test_going_back_keeps_the_random_numbers_of_a_restored_run(root):
+    """A loop that uses threads goes back, continues and restores without a mismatch."""
 
     async def loop(task, http):
         for turn in range(6):
-            at = await asyncio.to_thread(lambda: (time.time(), random.random()))
-            await generate(http, (job.prompt(turn, []), at, time.monotonic()))
+            drawn = await asyncio.to_thread(lambda: random.random())
+            await generate(http, (job.prompt(turn, []), drawn))
         return {"reward": 1.0}
 
     job = ForkableJob(root, loop=loop)

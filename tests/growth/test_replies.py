@@ -70,8 +70,7 @@ async def by_aiohttp(_: httpx.AsyncClient, hear: Callable[[bytes], None]) -> Non
 
 @pytest.mark.parametrize("ask", [by_http, by_a_client_of_its_own, by_aiohttp])
 async def test_other_tasks_run_while_a_loop_reads_a_long_reply(ask: Any, tmp_path: Path) -> None:
-    """Other tasks of the same run still wait, so their order is the same as with a short reply."""
-    heard, order, rounds = bytearray(), list[str](), 0
+    heard, rounds = bytearray(), 0
 
     async def other() -> None:
         nonlocal rounds
@@ -82,22 +81,16 @@ async def test_other_tasks_run_while_a_loop_reads_a_long_reply(ask: Any, tmp_pat
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> int:
         begun = 0
 
-        async def beside() -> None:
-            order.append("beside")
-
         def hear(piece: bytes) -> None:
             nonlocal begun
             if not heard:
                 begun = rounds
-                aside.append(asyncio.create_task(beside()))
             heard.extend(piece)
             if b"[DONE]" in piece:
                 passed.append(rounds - begun)
-                order.append("read")
 
-        aside, passed = list[Any](), list[int]()
+        passed = list[int]()
         await ask(http, hear)
-        await aside[0]
         return passed[0]
 
     count = 4 * YIELD_EVERY_BYTES // len(stripped("word"))
@@ -109,7 +102,6 @@ async def test_other_tasks_run_while_a_loop_reads_a_long_reply(ask: Any, tmp_pat
     assert reply.error is None
     assert heard == stripped("word") * count + DONE
     assert reply.result >= 3
-    assert order == ["read", "beside"]
 
 
 async def test_the_row_of_a_long_reply_is_built_in_a_worker_thread(

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import traceback
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -32,6 +33,12 @@ async def _add(request):
     return JSONResponse({"total": totals[session]})
 
 
+async def _clock(_):
+    """Return the setting of the server that runs this app."""
+    frames = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
+    return JSONResponse(next(it._settings.clock for it in frames if hasattr(it, "_sessions")))
+
+
 async def _add_to_all(_):
     totals.update({session: total + 100 for session, total in totals.items()})
     return JSONResponse("ok")
@@ -46,6 +53,7 @@ counter = Starlette(
     routes=[
         Route("/add", _add, methods=["POST"]),
         Route("/bonus", _add_to_all, methods=["POST"]),
+        Route("/clock", _clock, methods=["POST"]),
         Route("/daemon", _start_daemon, methods=["POST"]),
     ]
 )

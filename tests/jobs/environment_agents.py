@@ -79,11 +79,17 @@ class Plain:
 
     def act(self, action):
         self.held.append(action)
-        self.ended = time.time()
         return noted(self.kind)
 
     def read(self):
         return self.held
+
+
+@quiesce.checkpointed("act")
+class Timed(Plain):
+    def act(self, action):
+        self.ended = time.time()
+        return super().act(action)
 
 
 @quiesce.checkpointed("reset", "act")
@@ -334,6 +340,7 @@ KINDS = {
     "served": Served,
     "in_thread": Plain,
     "on_loop": Plain,
+    "timed": Timed,
     "async": Async,
     "unpicklable": Unpicklable,
     "database": Database,
@@ -355,7 +362,7 @@ KINDS = {
 
 def result_of(env, messages, held):
     asked = [message["content"] for message in messages[1::2]]
-    return {"reward": float(held == asked), "date_gap_s": getattr(env, "ended", 0) - time.time()}
+    return {"reward": float(held == asked)}
 
 
 def play_blocking(task):
@@ -412,7 +419,7 @@ async def train(model, service):
         kind: {"error": str(one.error)}
         if one.error
         else {**one.result, "ran_again": one.ran_again, "turns": one.turns}
-        | {"uncertain_session": one.uncertain_session, "uncertain_times": one.uncertain_times}
+        | {"uncertain_session": one.uncertain_session}
         for kind, [one] in zip(KINDS, groups, strict=True)
     }
     print(json.dumps(rows))

@@ -25,7 +25,8 @@ async def probe(task):
     return {
         "tool": (await agents.client.post("http://counter/add", json={"n": 7})).json(),
         "limit_s": current_watch()._progress.limit_s,
-        "has_real_clock": run.has_real_clock,
+        "tool_clock": (await agents.client.post("http://counter/clock")).json(),
+        "restores_fast": run.transport.calls._gate.settings.fast_restore,
         "replays_effects": run.replays_effects,
         "retries_calls": run.transport._router.retries.repeats,
     }

@@ -60,8 +60,8 @@ async def play(task, *, model, server):
     ITEMS.set(items := set())
     for turn in range(2):
         prompt = f"{style} {turn}"
-        if style == "time in prompt":
-            prompt += f" {time.time()}"
+        if style == "time in step":
+            prompt += f" {step(time.time)()}"
         body = {"model": "m", "messages": [{"role": "user", "content": prompt}]}
         reply = (await client.post(f"{model}/chat/completions", json=body)).json()
         goal += int(reply["choices"][0]["message"]["content"])

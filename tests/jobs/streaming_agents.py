@@ -10,6 +10,8 @@ import aiohttp
 import httpx
 import urllib3
 
+from tests.streaming import words_of
+
 
 def _url(task):
     return task.get("url") or f"{os.environ['MODEL_URL']}/v1/chat/completions"
@@ -99,3 +101,11 @@ async def reads_stream(task, http):
         async with asyncio.timeout(task.get("limit_s")):
             await CLIENTS[task["client"]](task, http)
     return 1.0
+
+
+async def reads_all_streams(task, http):
+    heard = ""
+    for prompt in task["prompts"]:
+        async with http.stream("POST", _url(task), json=_body({"prompt": prompt})) as response:
+            heard += "".join([word async for word in words_of(response)])
+    return {"reward": 1.0, "heard": heard}

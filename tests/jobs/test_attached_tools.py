@@ -16,7 +16,6 @@ pytestmark = pytest.mark.xdist_group("attached_tools")
 
 SAME_NAME = "number in_call"  # It runs again, and names its session after the same random number.
 RUN_AGAIN = {"id in_call", "header in_call", SAME_NAME, *(k for k in KINDS if "expires" in k)}
-REPEATED = {kind for kind in KINDS if "keyed in_call" in kind}  # They may have beaten a timeout.
 
 
 @pytest.fixture(scope="module", params=[signal.SIGKILL, signal.SIGTERM], ids=["kill", "stop"])
@@ -47,7 +46,7 @@ def played(request, tmp_path_factory):
 
 def test_every_reward_is_right_or_marked(played):
     assert {kind for kind, row in played.rows.items() if row["reward"] != 1} == {SAME_NAME}
-    assert {kind for kind, row in played.rows.items() if row["doubtful"]} == RUN_AGAIN | REPEATED
+    assert {kind for kind, row in played.rows.items() if row["doubtful"]} == RUN_AGAIN
 
 
 def test_only_a_session_that_cannot_follow_runs_again(played):

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.xdist_group("checkpointed")
 
 IN_A_CALL = {"keyed", "without_key", "async_attached", "undeclared"}
 RUN_AGAIN = {"unpicklable", "without_key", "expired", "calls_model", "times_out"}
-RUN_AGAIN |= {"undeclared", "shares", "calls_back", "outage"}
+RUN_AGAIN |= {"undeclared", "shares", "calls_back", "outage", "timed"}
 
 
 @pytest.fixture(scope="module", params=[signal.SIGKILL, signal.SIGTERM], ids=["kill", "stop"])
@@ -80,11 +80,6 @@ def test_only_a_session_that_is_checked_or_closed_leaves_no_doubt(played):
     assert marked == {"expired", "outage"}
 
 
-def test_a_call_that_is_repeated_with_its_key_may_have_beaten_its_timeout(played):
-    marked = {kind for kind, row in played.rows.items() if row["uncertain_times"]}
-    assert marked == {"keyed", "async_attached"}
-
-
 def test_state_that_cannot_be_pickled_is_announced_and_keeps_its_replies(played):
     assert "whose state is not saved" in played.first_log
     assert "unpicklable" not in played.repeated
@@ -102,10 +97,6 @@ def test_nothing_leaks(played):
 
 def test_a_methods_calls_to_the_model_are_turns(played):
     assert played.rows["calls_model"]["turns"] == 2 * TURNS
-
-
-def test_a_method_reads_the_agents_clock_which_leaves_out_the_downtime(played):
-    assert played.rows["on_loop"]["date_gap_s"] <= 0
 
 
 async def test_a_fork_gets_a_copy_of_an_object_but_never_its_parents_session(tmp_path, model):

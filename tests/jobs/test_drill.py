@@ -81,7 +81,7 @@ def check_styles(tmp_path, model):
 
 
 def test_no_safe_agent_is_accused(check_styles, model):
-    styles = ["random", "random tool", "time in prompt", "session", "clock", "uuid", "noisy server"]
+    styles = ["random", "random tool", "time in step", "session", "clock", "uuid", "noisy server"]
     report = check_styles(*styles)
     assert [styles[index] for index in report.not_compared] == ["clock", "uuid", "noisy server"]
     assert model.calls.total() == 2 * len(styles)

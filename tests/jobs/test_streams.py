@@ -11,9 +11,10 @@ from starlette.routing import Route
 
 from quiesce import Job
 from tests.jobs.model import served, until
-from tests.jobs.streaming_agents import CLIENTS, reads_stream
+from tests.jobs.streaming_agents import CLIENTS, reads_all_streams, reads_stream
 
 STALLED = set()
+PROMPTS = []
 READ_TIMEOUT_S = 7
 DELAYS_S = {"two waits": (4, 4), "late headers": (10, 0), "late piece": (1, 10)}
 
@@ -37,12 +38,18 @@ async def stall():
 async def chat(request):
     body = await request.json()
     prompt = body["messages"][0]["content"]
+    PROMPTS.append(prompt)
     stalls = prompt == "stall"
+    breaks = prompt.isdigit() and PROMPTS.count(prompt) <= int(prompt)
     head_s, first_piece_s = DELAYS_S.get(prompt, (0, 0))
     await asyncio.sleep(head_s)
 
     async def events():
         await asyncio.sleep(first_piece_s)
+        if breaks:
+            yield event("x")
+            await asyncio.sleep(0.5)
+            raise ConnectionError("The model server has crashed.")
         for letter in (*"abc", ""):
             yield event(letter)
             if stalls:
@@ -69,7 +76,8 @@ APP = Starlette(routes=[Route("/v1/chat/completions", chat, methods=["POST"])])
 def new_job(tmp_path, monkeypatch):
     with served(APP) as url:
         monkeypatch.setenv("MODEL_URL", url)
-        yield lambda **more: Job(tmp_path, agent=reads_stream, model=url, on_error="return", **more)
+        PROMPTS.clear()
+        yield lambda agent=reads_stream: Job(tmp_path, agent=agent, model=url, on_error="return")
 
 
 def trained_text(rollout):
@@ -102,6 +110,13 @@ async def test_a_stream_that_the_agent_gives_up_midway_is_a_turn_up_to_there(new
     async with new_job() as job:
         [[rollout]] = await job.play(1, [task])
     assert (rollout.error, trained_text(rollout), rollout.doubtful) == (None, "a", False)
+
+
+async def test_a_stream_that_an_outage_ends_is_replaced_and_earlier_turns_are_kept(new_job):
+    async with new_job(reads_all_streams) as job:
+        [[rollout]] = await job.play(1, [{"prompts": ["go", "1"]}])
+    assert (rollout.result["heard"], trained_text(rollout)) == ("abcabc", "abcabc")
+    assert (PROMPTS.count("go"), rollout.doubtful) == (1, False)
 
 
 @pytest.mark.parametrize("streams", [True, False])

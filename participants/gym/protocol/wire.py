@@ -63,6 +63,7 @@ STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, c
 # A route of policy servers. It cancels the model call that the request's headers identify.
 ABANDON = "/x-quiesce/abandon"
 TAKE = "/x-quiesce/take"  # says how much of a live stream the agent has taken (W14)
+REST = "/x-quiesce/rest"  # gives what follows the first part of a live stream (W14)
 TRIAL = "/x-quiesce/trial"  # at a policy server: lets one suspect call of a job be sent at a time
 IMAGES = "/x-quiesce/images"  # at a policy server: the images that a rollout's rows omit
 

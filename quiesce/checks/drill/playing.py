@@ -196,7 +196,9 @@ class Drill:
             before = saved.get(name, History(rollout_id=name))
             turns = len(keys[name]) if reason else before.turns
             task = names[name].task
-            lost_reply = undisturbed.get(task)
+            # No replay repeats a reading, so such a result is compared with undisturbed ones.
+            has_read_clock = self._servers.has_mark(name, "read_clock")
+            lost_reply = None if has_read_clock else undisturbed.get(task)
             crashes[task] = Crash(interruption, task, before, turns, reply, reason, lost_reply)
             self._note_received(reply)
             if crashes[task].outcomes():

@@ -48,7 +48,8 @@ class Crash:
         turns: How many replies it had when it was killed.
         reply: How it ended after the restore.
         start_over_reason: The code for why it started over, or "".
-        lost_reply: The result that the killed run was about to return, if it had one.
+        lost_reply: The result that the killed run was about to return, if it had one, and if
+            the agent has read no clock.
     """
 
     interruption: Interruption
@@ -82,7 +83,7 @@ class Crash:
 
     @property
     def is_complete_replay(self) -> bool:
-        """Whether its journal had all that the lost result may depend on, even times and ids."""
+        """Whether its journal had all that the lost result may depend on, even ids."""
         return self.lost_reply is not None and self.outcomes().keys() <= {REPEAT_EFFECTS}
 
     def outcomes(self) -> dict[str, str]:

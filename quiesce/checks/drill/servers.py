@@ -202,11 +202,8 @@ class _StoppingPolicy:
         headers = dict(scope.get("headers", ()))
         call = headers.get(wire.CALL.encode())
         rollout_id = headers.get(wire.ROLLOUT.encode(), b"").decode()
-        if not (call and rollout_id) or scope["path"] in (
-            wire.ABANDON,
-            wire.TAKE,
-            work_reports.ROUTE,
-        ):
+        is_about_call = scope["path"] in (wire.ABANDON, wire.TAKE, wire.REST, work_reports.ROUTE)
+        if not (call and rollout_id) or is_about_call:
             _TURN.set(None)
             await self._app(scope, receive, send)
             return
@@ -316,6 +313,8 @@ class _AgentServer(AgentServerCore):
     async def _play_and_stop(self, task: dict[str, Any], http: httpx.AsyncClient) -> Any:
         run = _RUN.get()
         result = await self._agent(task, http)
+        if run.scheduler.catch_up.is_observed:
+            self._servers.mark(run.rollout_id, "read_clock")
         if self._servers.has_mark(run.rollout_id, "stop_at_end"):
             reply = Context().run(build_run_reply, run, result, None)
             self._servers.mark(run.rollout_id, "reply", pickle.dumps(reply))

@@ -102,9 +102,9 @@ class ObservedTransport(JournalTransport):
         self.trace.append(TracedCall(f"{STEP} {name}", digest))
         return super()._issue_step(name, digest, inputs)
 
-    async def _outcome_of(self, entry: Entry, begin: Callable[[], None]) -> Reply | Failure:
-        """Wait for the call's reply or failure, and append it to the trace."""
-        outcome = await super()._outcome_of(entry, begin)
+    def _delivered(self, entry: Entry, outcome: Reply | Failure) -> Reply | Failure:
+        """Return the call's reply or failure as the loop gets it, and append it to the trace."""
+        outcome = super()._delivered(entry, outcome)
         self.trace.append(TracedOutcome(entry.number, _format_outcome(outcome)))
         return outcome
 

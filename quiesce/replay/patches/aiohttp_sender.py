@@ -11,7 +11,7 @@ import aiohttp
 from aiohttp.connector import Connection
 from attrs import evolve, frozen
 
-from quiesce.replay.other_hosts import Body, OnPiece, on_loop
+from quiesce.replay.other_hosts import ArrivingBody, OnPiece, on_loop
 from quiesce.storage.journal.journal import Failure
 from quiesce.util.reply import Reply
 
@@ -89,7 +89,7 @@ class AiohttpSender:
                 proxy_auth=request.proxy_auth,
                 proxy_headers=request.proxy_headers,
             )
-            body = Body(response.status, response.raw_headers, on_piece)
+            body = ArrivingBody(response.status, response.raw_headers, on_piece)
             async with response:
                 async for piece in response.content.iter_any():
                     body.add(piece)  # To stop it, its task is cancelled.

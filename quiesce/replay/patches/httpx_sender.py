@@ -10,7 +10,7 @@ from typing import Any
 
 from attrs import define, field
 
-from quiesce.replay.other_hosts import Body, OnPiece, on_loop
+from quiesce.replay.other_hosts import ArrivingBody, OnPiece, on_loop
 from quiesce.storage.journal.journal import Failure
 from quiesce.storage.upgrade.moved import present_name
 from quiesce.util.daemons import to_daemon
@@ -91,7 +91,7 @@ class HttpxSender:
 
     async def _send_async(self, on_piece: OnPiece | None) -> Reply:
         response = await self.transport.handle_async_request(self.request)
-        body = Body(response.status_code, response.headers.raw, on_piece)
+        body = ArrivingBody(response.status_code, response.headers.raw, on_piece)
         async with contextlib.aclosing(response):
             async for piece in response.aiter_bytes():
                 body.add(piece)  # To stop it, its task is cancelled.
@@ -106,6 +106,6 @@ class HttpxSender:
             else:
                 response = self.transport.handle_request(self.request)
             stack.callback(response.close)
-            body = Body(response.status_code, response.headers.raw, on_piece)
+            body = ArrivingBody(response.status_code, response.headers.raw, on_piece)
             all(map(body.add, response.iter_bytes()))
         return body.reply()

@@ -15,7 +15,7 @@ QUIET_S = 0.02  # A run that repeats no call for this long waits for something e
 MAX_TURN_S = 1.0
 
 
-class Admission:
+class CatchUpTurns:
     def __init__(self) -> None:
         self._turn = asyncio.Lock()
         self._following: asyncio.Task[None] | None = None

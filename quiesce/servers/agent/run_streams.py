@@ -13,13 +13,12 @@ from typing import Any, Protocol
 
 import httpx
 
-from quiesce.participants.gym.protocol import wire
 from quiesce.replay.event_stream import EventStream
 from quiesce.replay.other_hosts import OnPiece
 from quiesce.servers.agent.runs import LoopRun
-from quiesce.servers.agent.streams import LiveStream, SavedStream, Stream
+from quiesce.servers.agent.streams import LiveStream, PiecewiseReply, SavedStream
 from quiesce.servers.hold.gate import GateView
-from quiesce.servers.runs.calls import Outcome, error_code_of
+from quiesce.servers.runs.calls import Outcome
 from quiesce.servers.runs.retries import Retries
 from quiesce.servers.runs.rollout_states import GATE, STATELESS
 from quiesce.storage.journal.journal import Entry
@@ -29,7 +28,7 @@ from quiesce.util.reply import Reply
 MAX_BROKEN_STREAMS = 3  # The agent then gets that reply whole, or its error.
 
 
-class Calls(Protocol):
+class _Calls(Protocol):
     """What streams need from their run's `OutgoingCalls`."""
 
     def task_of(self, number: int) -> asyncio.Task[None] | None: ...
@@ -44,8 +43,8 @@ class RunStreams:
         open: By call, those whose outcomes the agent has yet to get.
     """
 
-    def __init__(self, run: LoopRun, gate: GateView, retries: Retries, calls: Calls) -> None:
-        self.open: dict[int, Stream] = {}
+    def __init__(self, run: LoopRun, gate: GateView, retries: Retries, calls: _Calls) -> None:
+        self.open: dict[int, PiecewiseReply] = {}
         self._run = run
         self._gate = gate
         self._retries = retries
@@ -148,7 +147,8 @@ class RunStreams:
         if (scope := self._judges.get(entry.number)) is not None:
             scope.reschedule(0.0)
         elif entry.call is not None:
-            telling = asyncio.create_task(self._calls.tell_taken(entry, taken_bytes))
+            work = self._calls.tell_taken(entry, taken_bytes)
+            telling = asyncio.create_task(work, context=sending.get_context().copy())
             sending.add_done_callback(lambda _: telling.cancel())
 
     def _move(self, entry: Entry, place: str) -> None:
@@ -186,11 +186,6 @@ class RunStreams:
         """Record a call's outcome. Raises Refused unless it continues what the agent has read."""
         stream = self.open.get(entry.number)
         is_read = isinstance(stream, LiveStream) and stream.reader is not None
-        # Without retries of its own, this server relies on those of the policy server.
-        is_broken = error_code_of(outcome) == wire.UNREACHABLE and not self._retries.repeats
-        if isinstance(stream, LiveStream) and is_read and is_broken:
-            self._count_break(entry, stream)
-            raise await self._run.go_back_to_lost_stream()
         if not isinstance(outcome, Reply) or not (is_read or CUT in outcome.headers):
             record(outcome)
             return outcome
@@ -202,7 +197,7 @@ class RunStreams:
             return recorded
         else:
             record(outcome)
-            if outcome.good:
+            if outcome.good and stream.is_closed:
                 self._count_break(entry, stream)
                 self._run.reject_reply(entry, "it has read another reply than the recorded one")
         raise await self._run.go_back_to_lost_stream()

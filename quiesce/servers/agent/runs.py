@@ -149,6 +149,10 @@ class LoopRun(ServerRun):
         self.caught_up: asyncio.Future[None] | None = None  # Its admission waits for this.
         if plan.journal is not None:
             self._plan_catch_up(record, is_fast=fast_restore or not sources)
+            # A failure that the repair has made obsolete must not get a turn, or it would stand.
+            # And a run that has sent a call can no longer go back.
+            waits = request.after_repair or plan.go_backs_left
+            self.scheduler.catch_up.overlaps_calls = not waits
         if plan.journal is not None and plan.way == "rerun_with_steps" and self.follows_lost_run:
             self.scheduler.abandoned_steps = list(filter(is_user_step, plan.journal.entries))
         self.group = request.sharing.group if request.sharing else ""

@@ -52,7 +52,7 @@ from quiesce.replay.scope import Scope
 from quiesce.replay.thread_jobs import ThreadCancelled
 from quiesce.servers.agent import control_messages, external
 from quiesce.servers.agent.activity import ActivityRecord, Findings
-from quiesce.servers.agent.admission import Admission
+from quiesce.servers.agent.admission import CatchUpTurns
 from quiesce.servers.agent.conversations import Conversations, WorkerTurns
 from quiesce.servers.agent.followers import FollowerWaits, let_followers_quote
 from quiesce.servers.agent.held_blobs import HeldBlobs
@@ -176,7 +176,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._trials: Trials | None = None
         self._followers = FollowerWaits()
         self._turns = WorkerTurns()
-        self._admission = Admission()
+        self._admission = CatchUpTurns()
         self._waits = MemoryWaits(self._restart_soon)
         self._restarting: asyncio.Task[None] | None = None
         thread_pools.install()

@@ -26,7 +26,7 @@ MIN_GAP_S = 0.1  # between two pieces of a saved reply whose events the journal 
 _WITHHELD = re.compile(rb'\A\s*(: x-quiesce-|data: ?\[DONE\])|"error": ?[{"]')
 
 
-class Stream:
+class PiecewiseReply:
     """One call whose reply the agent reads piece by piece. Subclasses supply the pieces.
 
     Attributes:
@@ -85,7 +85,7 @@ class Stream:
                 Context().run(loop.call_soon_threadsafe, callback, *args)
 
 
-class LiveStream(Stream):
+class LiveStream(PiecewiseReply):
     """One try of a call, whose server is still sending.
 
     Attributes:
@@ -128,7 +128,7 @@ class LiveStream(Stream):
         size = len(self._body)
         for event in () if self._is_stopped else self._splitter.feed(piece):
             if event.endswith(correction.AWAITS_READER):
-                self._is_generated = True
+                self._is_generated = self._is_withholding = True
                 self.on_generated()
             self._is_withholding |= bool(_WITHHELD.search(event)) or sse.is_error(event)
             if not event.strip():  # It may begin a trailer.
@@ -187,7 +187,7 @@ class LiveStream(Stream):
         return with_piece_times(reply, self._times_s[0], self._times_s[-1])
 
 
-class SavedStream(Stream):
+class SavedStream(PiecewiseReply):
     """A reply from the journal, of which the agent has to take what the saved run took."""
 
     def __init__(self, run: LoopRun, entry: Entry, reply: Reply) -> None:

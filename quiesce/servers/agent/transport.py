@@ -386,7 +386,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         def receive_rest(rest: Reply | Failure) -> Reply:
             if limit:
                 limit.review(entry)
-            return receive(self._revealed(entry, rest))
+            return receive(self._delivered(entry, rest))
 
         self.calls.streams.follow(entry, receive_rest)
         headers = encoded(self._as_addressed(outcome.head, request, server).headers)
@@ -658,4 +658,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self.calls.streams.open.pop(entry.number, None)
         if entry.call is None and isinstance(outcome, Reply):
             self.conversations.note_outcome(outcome.body)
+        return self._delivered(entry, outcome)
+
+    def _delivered(self, entry: Entry, outcome: Reply | Failure) -> Reply | Failure:
+        """Return an outcome that has come as an event of the run. A check traces these."""
         return self._revealed(entry, outcome)

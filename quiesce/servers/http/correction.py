@@ -4,7 +4,7 @@ A stream's status and headers are sent before its outcome is known, and neither 
 supports HTTP trailers. A caller that forwards only complete replies loses nothing by a correction.
 
 A caller whose agent reads the stream *live* gets a single sample. Once that is generated, the
-stream waits until the caller has said how much of it the agent has taken (W14).
+response ends, and the rest waits until the caller has said how much the agent has taken (W14).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from quiesce.util.reply import Reply
 HEADER = "x-quiesce-correction"  # marks a request whose sender accepts corrections
 LIVE = "live"  # as its value, on a request and on the response that is sent in that way
 AWAITS_READER = b": x-quiesce-awaits-reader\n\n"
+REPLACED = b": x-quiesce-replaced\n\n"  # ends a live sample that is lost
 TAKEN = "x-quiesce-taken"  # with `wire.TAKE`: how many bytes the agent has taken, unless all
 _MARK = f"\n\n: {HEADER} ".encode()
 _HEAD = msgspec.json.Decoder(tuple[int, tuple[tuple[str, str], ...]])

@@ -121,6 +121,8 @@ class CallLedger:
         tokens: What token mode needs to continue its calls.
         replica: The position of the model server that has its prefix cache.
         omitted_images: The images that its rows leave to the journal, in case that is lost.
+        with_rest: The calls whose streams have a rest that their caller has yet to ask for. A call
+            that fails meanwhile leaves `calls`.
     """
 
     run: wire.RunId
@@ -134,6 +136,7 @@ class CallLedger:
     tokens: RolloutTokens = field(factory=RolloutTokens, repr=False)
     replica: int = 0
     omitted_images: dict[str, Any] = field(factory=dict, repr=False)  # only in memory
+    with_rest: tuple[LedgerCall, ...] = field(default=(), repr=False)
 
     def begin(self, number: int, call: LedgerCall) -> None:
         """Add a call, replacing any call of a lost run that had the same number."""
@@ -158,6 +161,12 @@ class CallLedger:
         """Remove a call whose tokens were not stored, so that a retry goes to the model again."""
         for number in [number for number, other in self.recent.items() if other is call]:
             del self.calls[number], self.recent[number]
+
+    def take_with_rest(self, row: str) -> LedgerCall | None:
+        """Return the call with this row, whose caller asks for the rest of its stream."""
+        calls = (*self.with_rest, *self.calls.values())
+        self.with_rest = tuple(call for call in self.with_rest if call.row != row)
+        return next((call for call in calls if call.row == row and call.stream.has_rest), None)
 
     def abandon(self, number: int) -> None:
         """Cancel this call if it is still being generated."""

@@ -16,15 +16,15 @@ class ReplyStream:
     Attributes:
         head: The status and headers, or None until the first piece arrives.
         correctable: Whether its readers accept a correction, which replaces the reply (W15).
-        is_live: Whether an agent reads it as it arrives, so that it must not get a second sample.
-        awaits_reader: Whether a live stream has been generated, and waits to learn `taken_bytes`.
+        is_live: Whether an agent reads the current sample as it arrives.
         taken_bytes: How much of a live stream the agent has taken, once it has said so.
         on_taken: Called when it says so.
         ended: Whether the stream has ended.
         broken: Whether it ended before the reply was complete.
     """
 
-    is_live = awaits_reader = False
+    is_live = False
+    _rest_at = 0  # the position of the first piece after `AWAITS_READER`
     taken_bytes: float | None = None
     on_taken: Callable[[], None] | None = None
 
@@ -50,9 +50,20 @@ class ReplyStream:
     def is_replaceable(self) -> bool:
         """Return whether the model call may be retried without corrupting what readers receive.
 
-        That holds if nothing was streamed yet, or if readers take only the reply at its end.
+        That holds if nothing was streamed yet, or if readers accept a replacement at the end.
         """
-        return self.head is None or (self.correctable and not self.is_live)
+        return self.head is None or self.correctable
+
+    def begin_sample(self) -> None:
+        """Note that the bytes of another try follow. A live reader gets those only at the end."""
+        if self.is_live and self.head is not None:
+            self.is_live = False
+            self._pieces.append(correction.REPLACED)
+
+    @property
+    def has_rest(self) -> bool:
+        """Whether it has waited for its reader, who gets what follows in a second response."""
+        return bool(self._rest_at)
 
     def take(self, taken_bytes: float) -> None:
         """Note how much the agent has taken. Only the first call has an effect."""
@@ -65,8 +76,8 @@ class ReplyStream:
     async def until_taken(self) -> float:
         """Tell the reader that the generation has ended, and return how much its agent takes."""
         if self.taken_bytes is None:
-            self.awaits_reader = True
             self._pieces.append(correction.AWAITS_READER)
+            self._rest_at = len(self._pieces)
             self._notify_readers()
         while self.taken_bytes is None:
             await self._wait_for_change()
@@ -102,14 +113,15 @@ class ReplyStream:
         while self.head is None and not self.ended:
             await self._wait_for_change()
 
-    async def read(self) -> AsyncIterator[bytes]:
-        """Yield the buffered bytes and then new ones, until the stream ends or breaks."""
-        position = 0
+    async def read(self, *, is_rest: bool = False) -> AsyncIterator[bytes]:
+        """Yield the buffered bytes and then new ones, until the stream or its first part ends."""
+        position = self._rest_at if is_rest else 0
         while True:
-            if pieces := self._pieces[position:]:
+            end = None if is_rest else self._rest_at or None
+            if pieces := self._pieces[position:end]:
                 position += len(pieces)
                 yield b"".join(pieces)
-            elif self.ended:
+            elif self.ended or end:
                 return
             else:
                 await self._wait_for_change()

@@ -164,6 +164,7 @@ async def read(
         return await offload_if(
             len(text.text) > LONG_BYTES, partial(_parse_complete, reply, text, request)
         )
+    stream.begin_sample()
     events = _Events(request, partial(stream.add, head))
     lost = await _follow(response, events, stream)
     if events.is_cut:
@@ -237,7 +238,7 @@ async def _follow(
 
     try:
         async with asyncio.timeout(None) as linger:
-            stream.on_taken = stop_if_closed
+            stream.on_taken = stop_if_closed if stream.is_live else None
             async for piece in response.aiter_bytes():
                 count = len(events.parsed)
                 for event in splitter.feed(piece):

@@ -275,6 +275,8 @@ class PolicyServerCore(Part[CallLedger]):
             work = self._abandon(request)
         elif scope["path"] == wire.TAKE:
             work = self._take(request)
+        elif scope["path"] == wire.REST:
+            work = self._serve_rest(request)
         elif scope["path"] == work_reports.ROUTE:
             work = self._report_work(request)
         elif scope["path"] == wire.TRIAL:
@@ -382,8 +384,7 @@ class PolicyServerCore(Part[CallLedger]):
             await call.stream.opened()
             if (head := call.stream.head) is None:  # not streamed
                 return _response_to(request, await _await_reply(call.task), call)
-        report = call.work_report if work_reports.HEADER in request.headers else None
-        pieces = _pieces(call.stream, gate, report)
+        pieces = _pieces(call, gate, request)
         if call.stream.is_live:
             head = evolve(head, headers=(*head.headers, (correction.HEADER, correction.LIVE)))
         return _StreamedResponse(call.stream, _with_row(head, call), pieces)
@@ -591,7 +592,7 @@ class PolicyServerCore(Part[CallLedger]):
                 ),
             )
             server = self._sampler.known_of(upstream)
-        model_reply = await self._as_taken(call, model_reply, gate)
+        model_reply = await self._as_taken(ledger, call, model_reply, gate)
         if isinstance(model_reply, TokenReply):
             row = {
                 **self._capture.row_of_tokens(loop_request, model_reply.reply, model_reply.output),
@@ -634,7 +635,7 @@ class PolicyServerCore(Part[CallLedger]):
         return reply
 
     async def _as_taken(
-        self, call: LedgerCall, reply: ModelReply | TokenReply, gate: GateView
+        self, ledger: CallLedger, call: LedgerCall, reply: ModelReply | TokenReply, gate: GateView
     ) -> ModelReply | TokenReply:
         """Wait until the agent has read or closed a live stream, and return what it has taken."""
         if isinstance(reply, TokenReply) or reply.cut is None or not reply.succeeded:
@@ -643,6 +644,8 @@ class PolicyServerCore(Part[CallLedger]):
         if call.last_version is None and not gate.holds_replies:
             call.last_version = self._updates.current()
         call.waiting_for = "reader"
+        if call.stream.taken_bytes is None:
+            ledger.with_rest = (call, *ledger.with_rest)
         self.gate.wake_drain()
         taken_bytes = await call.stream.until_taken()
         call.waiting_for = "upstream"
@@ -820,6 +823,15 @@ class PolicyServerCore(Part[CallLedger]):
             taken_bytes = number_in(request.headers, correction.TAKEN)
             ledger.calls[number].stream.take(math.inf if taken_bytes is None else taken_bytes)
         return Response(status_code=httpx.codes.NO_CONTENT)
+
+    async def _serve_rest(self, request: Request) -> Response:
+        """Send what follows the first part of a live stream, once its row is written (W14)."""
+        caller, row = parse_caller(request.headers), request.headers.get(wire.ROW, "")
+        ledger = self._ledgers.entries.get(caller.rollout_id)
+        if ledger is None or (call := ledger.take_with_rest(row)) is None:
+            raise Refused(wire.CONFLICT, f"The stream of {row} is no longer known.")
+        pieces = _pieces(call, self.gate.seen_by(caller.during_pause), request, is_rest=True)
+        return _StreamedResponse(call.stream, Reply(httpx.codes.OK, (), b""), pieces)
 
     # -- the trainer's messages ----------------------------------------------------------------
 
@@ -1114,19 +1126,21 @@ class _StreamedResponse(Response):
 
 
 async def _pieces(
-    stream: ReplyStream, gate: GateView, report: Callable[[], str] | None
+    call: LedgerCall, gate: GateView, request: Request, *, is_rest: bool = False
 ) -> AsyncIterator[bytes]:
     """Yield a streamed model reply's bytes, waiting while a pause holds back replies.
 
-    One that has already been generated is not held back. `report` gives its trailer, if it has one.
+    One that has already been generated is not held back.
     """
-    async for piece in stream.read():
-        await gate.until(lambda: stream.ended or stream.awaits_reader or not gate.holds_replies)
+    stream = call.stream
+    async for piece in stream.read(is_rest=is_rest):
+        await gate.until(lambda: stream.ended or stream.has_rest or not gate.holds_replies)
         if stream.broken:
             return
         yield piece
-    if report is not None and not stream.broken:
-        yield work_reports.trailer(report())
+    is_last = is_rest or not stream.has_rest
+    if work_reports.HEADER in request.headers and is_last and not stream.broken:
+        yield work_reports.trailer(call.work_report())
 
 
 def _digest_of(request: Request, body: bytes, earlier: LedgerCall | None) -> str:

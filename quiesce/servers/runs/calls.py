@@ -414,6 +414,9 @@ class CallSender:
             async with router.canceller.calling(server):
                 response = await router.transports[server].handle_async_request(request)
                 content, report = await _read(response, call, on_piece)
+                if entry.call is not None and content.endswith(correction.AWAITS_READER):
+                    rest = await self._rest_of(entry, server, response.headers[wire.ROW])
+                    content, report = work.split_trailer(content + rest)
         except TimeoutError:
             self._note_interruption(entry)
             return (
@@ -440,6 +443,17 @@ class CallSender:
         if entry.call is None and reply.good:
             router.retries.record_tool_success(entry.server, path_of(entry))
         return reply, dict(reply.headers), False
+
+    async def _rest_of(self, entry: Entry, server: str, row: str) -> bytes:
+        """Get the end of a live stream. One response would never end behind a buffering proxy."""
+        url = self._router.url_for(entry.server, self._run.rollout_id, wire.REST.encode())
+        headers = {**self._identity_headers(entry), wire.ROW: row}
+        request = httpx.Request("GET", url, headers=headers)
+        response = await self._router.transports[server].handle_async_request(request)
+        async with contextlib.aclosing(response):
+            if not response.is_success:
+                raise httpx.RemoteProtocolError("The policy server has lost the stream.")
+            return await response.aread()
 
     async def _begin_try(self, _entry: Entry, _request: httpx.Request, /) -> OnPiece | None:
         """Return what gets the pieces of this try's reply, if its agent reads them live."""
@@ -583,11 +597,11 @@ async def _read(
     """Return a response's body, and remove and return its server's report of the work."""
     report = response.headers.pop(work.HEADER, "")
     async with contextlib.aclosing(response):
-        if has_whole_body(response):
+        if has_whole_body(response) and not (on_piece and is_stream(response.headers)):
             body = await read_content(response)
         else:
             call.mark_head_received()
-            pieces = other_hosts.Body(response.status_code, response.headers.raw, on_piece)
+            pieces = other_hosts.ArrivingBody(response.status_code, response.headers.raw, on_piece)
             async for piece in response.aiter_bytes():
                 call.mark_received(is_stream="content-length" not in response.headers)
                 pieces.add(piece)

@@ -81,11 +81,13 @@ def _replaced_s(reply: Completion, job: Execution) -> float:
 
 def _kill_windows_s(reply: Completion, job: Execution) -> list[tuple[float, float]]:
     """Return when each fault began and ended that has ended a process which held the reply."""
+    # A rollout whose session is lost runs again, and no longer waits for its judge.
+    ends_run = reply.model != "policy" and job.machine.case.setup.proxies_sessions
     return [
         (it.began_s, it.ended_s)
         for it in job.faults
         if it.kind in faults.KILLS
-        if it.victim is None or it.victim in job.machine.carriers[reply.caller]
+        if ends_run or it.victim is None or it.victim in job.machine.carriers[reply.caller]
     ]
 
 

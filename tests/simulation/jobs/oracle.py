@@ -46,7 +46,7 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
     latest = _by_name(received)
     wrong = []
     failures = []
-    # A blocked policy server cannot tell when a slow reply came, so it has to mark the row.
+    # A blocked policy server cannot tell when a slow reply came.
     case = job.machine.case
     is_blocked = any(event.kind == "block_server" for event in case.events)
     may_miss_limit = is_blocked and case.setup.flaw == "model_timeout"
@@ -70,7 +70,7 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
         if not (wrong and sample.name.startswith("fork")):
             differences = list(_result(sample, right[sample.name]))
             wrong += differences
-            if not (may_miss_limit and sample.uncertain_times):
+            if not (may_miss_limit and _has_missed_limit(sample, right[sample.name])):
                 failures += differences
     for sample in received:
         failures += [*_tokens(sample, job), *_errors(sample, job)]
@@ -105,6 +105,14 @@ def _result(sample: Sample, expected: Sample) -> Failures:
         yield f"wrong result: {source} {seen if seen[:1].isalpha() else 'output'}", detail
     elif sample.reward != expected.reward:
         yield "wrong reward", f"{sample.name} has {sample.reward}, not {expected.reward}"
+
+
+def _has_missed_limit(sample: Sample, expected: Sample) -> bool:
+    """Return whether the first thing that the agent saw differently should have been a timeout."""
+    if sample.result is None or expected.result is None:
+        return expected.result is None
+    pairs = zip_longest(sample.result["seen"], expected.result["seen"], fillvalue="")
+    return next((theirs for ours, theirs in pairs if ours != theirs), "").endswith("timeout")
 
 
 def _errors(sample: Sample, job: Execution) -> Failures:

@@ -36,7 +36,6 @@ class Sample:
         token_counts: Only `quiesce run` gives these, of the prompts and of the replies.
         step: The step that trains on it, if any.
         server_error: Whether its row has that mark.
-        uncertain_times: The same.
     """
 
     name: str
@@ -47,7 +46,6 @@ class Sample:
     token_counts: tuple[int, int] | None = None
     step: int | None = None
     server_error: bool = False
-    uncertain_times: bool = False
     received_s: float = math.inf
 
     @property
@@ -92,7 +90,6 @@ class Record:
                 it.trajectories,
                 step=step,
                 server_error=it.server_error,
-                uncertain_times=it.uncertain_times,
                 received_s=now_s(),
             )
             for n, it in enumerate(group)
@@ -232,7 +229,6 @@ def quiesce_run(machine: Machine, record: Record, timeout_s: float) -> None:
                 line["reward"],
                 token_counts=counts,
                 server_error=line["server_error"],
-                uncertain_times="uncertain_times" in line["marks"],
             )
         )
     record.trained = record.received

@@ -21,7 +21,7 @@ PUBLIC = {
         "Saved SavedPart Skip SkipReason Skipped SnapshotRejected TooManyFailures "
         "Unavailable Unresolved Unresponsive "
         "ActivePause BlockingPause NotPaused Pause PauseFailed Paused "
-        "Estimate Preemption Signal ray_drain SessionDict call_id checkpointed step "
+        "Estimate Preemption Signal ray_drain SessionDict call_id checkpointed elapsed step "
         "BlockingJob CommandAgent Job JobError Preempted Rollout RolloutsFailed SetupError Tool "
         "Archive CommandResult Terminal TerminalAgent VerifiersAgent "
         "AgentOptions ConfigOptions PolicyOptions"

@@ -136,7 +136,7 @@ async def test_a_step_gives_the_same_rows_as_arrays():
 
 @pytest.mark.parametrize(
     ("column", "is_doubtful"),
-    [("uncertain_turns_at", True), ("repeated_effects_at", True), ("restored_at", False)],
+    [("uncertain_turns_at", True), ("repeated_effects_at", False), ("restored_at", False)],
 )
 def test_a_rollout_is_doubtful_if_its_tokens_or_its_reward_may_be_wrong(column, is_doubtful):
     row = {"rollout": "p0_g0", "result": "1", column: [2]}

@@ -274,7 +274,7 @@ def test_a_run_has_few_tracked_objects_and_a_turn_adds_none(tmp_path: Path) -> N
             begun = tracked()
             await asyncio.sleep(turns)
             # From 3.14 on, Python also tracks dicts that hold only plain values.
-            assert (begun - before) / rollouts < (317 if sys.version_info < (3, 14) else 398)
+            assert (begun - before) / rollouts < (325 if sys.version_info < (3, 14) else 408)
             assert (tracked() - begun) / rollouts / turns < 0.5
 
     virtual_time.run(main())

@@ -36,7 +36,7 @@ def settings_of(root, **arguments):
 def test_a_jobs_arguments_reach_the_settings_of_its_servers(tmp_path):
     tools = {"search": Tool(url="http://127.0.0.1:10")}
     settings = settings_of(tmp_path, tools=tools, clock="real", max_masked=1)
-    assert settings["agent/0"].clock == settings["search/0"].clock == "real"
+    assert settings["search/0"].clock == "real"
     assert settings["agent/0"].call_retries
     assert not settings["agent/0"].waits_for_tools
     assert settings["agent/0"].unsaved_tools == {"search"}

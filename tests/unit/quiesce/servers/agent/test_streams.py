@@ -12,7 +12,6 @@ import pytest
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.servers.agent.calls import response_of
-from quiesce.servers.agent.run_streams import MAX_BROKEN_STREAMS
 from quiesce.util.reply import Reply
 from tests.gym_world import GymHarness, code, drain, fence, lines, prepare, release, until
 from tests.streaming import (
@@ -179,17 +178,18 @@ def test_a_stream_that_breaks_before_its_first_word_is_retried(tmp_path):
     play(tmp_path, main, listen)
 
 
-def test_a_stream_that_breaks_halfway_is_replaced_and_never_spliced(tmp_path):
+@pytest.mark.parametrize("end", [["break"], [chunk("", 9, finish_reason="abort"), DONE, None]])
+def test_a_stream_that_breaks_halfway_is_replaced_and_never_spliced(tmp_path, end):
     async def main(world, model):
         model.will_say("a")
         model.will_say("b", "c", end=[])
         model.will_say("d", "e")
         run = asyncio.create_task(world.run(task={"turns": 2}))
         await until(lambda: "c" in HEARD)
-        model.say("break")
+        model.say(*end)
         reply = await run
         assert (reply.result, reply.error) == (["a", "1", "d", "e", "3"], None)
-        assert HEARD == ["a", "b", "c", "a", "d", "e"]
+        assert "".join(HEARD) == "abcade"
         assert reply.rows == ("p7_g2/call-1", "p7_g2/call-2")
         assert set(world.sink.rows) == set(reply.rows)
         assert len(world.counter.applied) == 2
@@ -212,15 +212,14 @@ def test_a_stream_that_the_loop_closes_early_is_recorded_as_far_as_it_has_read(t
 def test_a_stream_that_keeps_breaking_ends_in_an_error(tmp_path):
     async def main(world, model):
         run = asyncio.create_task(world.run(task={"turns": 1}))
-        for number in range(MAX_BROKEN_STREAMS):
-            await until(lambda: len(model.calls) > number)  # noqa: B023
-            model.say(chunk("a", 1))
-            await until(lambda: len(HEARD) > number)  # noqa: B023
-            model.say("break")
+        await until(lambda: model.calls)
+        model.say(chunk("a", 1))
+        await until(lambda: HEARD)
         model.script = [[chunk("b", 2), "break"]] * 10
+        model.say("break")
         reply = await run
         assert ("502" in reply.error, reply.rows) == (True, ())
-        assert HEARD == ["a"] * MAX_BROKEN_STREAMS
+        assert HEARD == ["a"]
 
     play(tmp_path, main, listen)
 

@@ -13,7 +13,7 @@ from quiesce.util.reply import Reply
 
 
 async def report_of(app, *, reports_work=True):
-    """Call the app in a new server, and return the time that it has worked, and may have."""
+    """Call the app in a new server, and return whether it reports any work, if it has a report."""
     sent = asyncio.Queue()
     gate = SimpleNamespace(is_held_by=lambda _: False, drain=None)
     users = model_users.ModelUsers(gate, [])
@@ -23,16 +23,16 @@ async def report_of(app, *, reports_work=True):
     headers = dict((await sent.get())["headers"])
     assert work.RECORDED.encode() not in headers
     report = work.decode(headers.get(work.HEADER.encode(), b"").decode())
-    return report and (report[0] > 0, report[2] > 0)
+    return report and report[0] > 0
 
 
 @pytest.mark.parametrize("status", [200, 204])
 @pytest.mark.parametrize(
     ("reports_work", "is_group_answer", "reports"),
     [
-        (True, False, [(True, False), (True, False)]),
-        (True, True, [None, (False, True)]),
-        (False, False, [None, (False, True)]),
+        (True, False, [True, True]),
+        (True, True, [None, False]),
+        (False, False, [None, False]),
     ],
 )
 async def test_a_time_that_may_include_a_hold_is_not_charged(

@@ -155,14 +155,14 @@ async def test_a_retry_after_a_timeout_does_not_get_the_late_answer():
     assert await tool.call(1, b"new") == MARKED
 
 
-async def test_a_logged_answer_says_for_how_long_the_tool_may_have_worked():
+async def test_a_logged_answer_says_for_how_long_the_tool_has_worked():
     tool = Tool()
     await tool.call(0)
     await tool.call(1, b"old", meanwhile=partial(asyncio.sleep, 0.001))
     restarted = Tool(await tool.logged())
     await restarted.repeat(1)
-    worked_s, _, untimed_s = work.decode(restarted.last_headers[work.HEADER.encode()].decode())
-    assert worked_s == 0 < untimed_s
+    worked_s, _ = work.decode(restarted.last_headers[work.HEADER.encode()].decode())
+    assert worked_s > 0
 
 
 async def test_a_lost_workers_call_is_marked_if_the_judge_still_has_it():
