@@ -853,7 +853,10 @@ class Scheduler(RunState):
 
     async def _after_release(self) -> None:
         """Wait until the pause for a snapshot ends, then resume delivering events."""
-        await self._gate.until(lambda: not self._gate.holds_replies)
+        gate = self._gate
+        # The server may learn only later that its pause is no save, and holds only replies.
+        has_others = gate.holds_runs and any(it.key[0] not in OF_CALLS for it in self._pending)
+        await gate.until(lambda: not (gate.holds_runs if has_others else gate.holds_replies))
         self._waiting = False
         self.mark_active()
 

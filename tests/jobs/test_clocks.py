@@ -166,7 +166,7 @@ async def test_programs_that_end_in_one_pause_keep_their_own_times(model, tmp_pa
         playing = asyncio.create_task(job.play(1, tasks))
         await until_begun(tmp_path, 2 * len(tasks))
         await asyncio.sleep(LIMIT_S)
-        async with job.new_weights():
+        async with job.engine.paused("weights"):
             for name in ("half", "end"):
                 (tmp_path / name).touch()
                 await asyncio.sleep(PAUSE_S + LIMIT_S)

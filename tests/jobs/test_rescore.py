@@ -60,7 +60,7 @@ async def run(task):
     if kind == "early_step":
         return scaled(await ask(kind)) + 0 * await ask("more")
     if kind == "random":
-        await ask(f"{{random.random()}} {{uuid.uuid4()}} {{time.time()}}")
+        await ask(f"{{random.random()}} {{uuid.uuid4()}} {{quiesce.step(time.time)()}}")
     if kind == "prompt":
         await ask(f"{{kind}} {{FACTOR}}")
     if kind.startswith("moved"):

@@ -214,13 +214,13 @@ async def endless_agent(task):
 
 
 @pytest.mark.parametrize("codec", [None, EmptyCodec()])
-async def test_a_sessions_stream_without_an_end_times_out_and_is_marked(model, tmp_path, codec):
+async def test_a_sessions_stream_without_an_end_times_out(model, tmp_path, codec):
     task = {"folder": str(tmp_path), "response": "busy stream", "limit": "read"}
     tools = {"tool": Tool(slow_tool, codec=codec)}
     async with Job(tmp_path / "job", agent=endless_agent, model=model.url, tools=tools) as job:
         [[one]] = await job.play(1, [task])
         (tmp_path / "end").touch()
-    assert (one.reward, one.uncertain_times) == (0, True)
+    assert (one.reward, one.error) == (0, None)
 
 
 async def silently_blocking_tool(scope, receive, send):

@@ -637,7 +637,7 @@ async def test_a_limit_around_a_threads_work_holds_after_a_crash(model, tmp_path
         folder = crash(tmp_path / "run")
     (tmp_path / "go").touch()
     groups = await continued(folder, model, tasks=tasks, **given)
-    assert [(it.reward, it.doubtful) for [it] in groups] == [(0, False), (1, False)]
+    assert [(it.reward, it.uncertain_times) for [it] in groups] == [(0, False), (1, False)]
 
 
 @pytest.fixture
