@@ -39,7 +39,8 @@ async def test_ten_times_the_turns_cost_ten_times_as_much(asks_for_ids: bool) ->
         await job.finish()
 
     assert long.size_bytes < 12 * short.size_bytes
-    assert long.part_bytes["data_plane"] < LONG.floor_bytes * 3
+    # The log also has the journals, with each id and logprob that the loop has asked for as text.
+    assert long.part_bytes["data_plane"] < LONG.floor_bytes * (9 if asks_for_ids else 3)
     assert next_.new_bytes < long.size_bytes / 50 + OVERHEAD_BYTES
     # Every request and reply has the whole prompt, so a late turn does cost somewhat more.
     assert long_s["policy/0"] < 6 * short_s["policy/0"]
