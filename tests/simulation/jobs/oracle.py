@@ -51,6 +51,8 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
     is_blocked = any(event.kind == "block_server" for event in case.events)
     may_miss_limit = is_blocked and case.setup.flaw == "model_timeout"
     may_miss_limit |= case.setup.may_repeat_slow_command
+    # The time limits of a live stream leave out an update, even if the model works on.
+    may_miss_limit |= "streams" in case.setup.habits and case.setup.flaw == "model_timeout"
     # A stateless call at a URL may have waited for a sibling that an update has held. Its time is
     # then not known, and neither is that of its logged answer after a kill.
     may_miss_limit |= case.setup.has_slow_stateless_calls and (

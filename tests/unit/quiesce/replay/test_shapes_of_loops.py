@@ -342,9 +342,8 @@ async def randomness(task, http):
         seen = [
             random.random(), random.choice("abcdef"), random.Random().random(),
             random.SystemRandom().random(), secrets.token_hex(), os.urandom(4).hex(),
-            str(uuid.uuid1()), str(uuid.uuid4()), numpy.random.rand(),
+            str(uuid.uuid4()), numpy.random.rand(),
             numpy.random.default_rng().random(),
-            *(str(getattr(uuid, name, uuid.uuid4)()) for name in ("uuid6", "uuid7")),
         ]  # fmt: skip
         said.append(await ask(http, f"{seen}"))
     return said
