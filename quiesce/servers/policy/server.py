@@ -594,7 +594,7 @@ class PolicyServerCore(Part[CallLedger]):
             server = self._sampler.known_of(upstream)
         model_reply = await self._as_taken(ledger, call, model_reply, gate)
         if isinstance(model_reply, TokenReply):
-            row = {
+            row: Mapping[str, Any] = {
                 **self._capture.row_of_tokens(loop_request, model_reply.reply, model_reply.output),
                 **model_reply.columns,
             }
