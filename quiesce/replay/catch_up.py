@@ -21,7 +21,7 @@ SLACK_SHARE = 0.1
 TOLERANCE_S = 0.005  # A shorter wait is not worth a timer.
 
 
-class CatchUp:
+class CatchUpClock:
     """The time that a run's code reads, counted like that of its journal. Any thread may read it.
 
     Attributes:

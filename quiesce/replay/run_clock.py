@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any, Protocol
 
 from quiesce.replay import subtasks
-from quiesce.replay.catch_up import CatchUp
+from quiesce.replay.catch_up import CatchUpClock
 from quiesce.replay.thread_clock import Source, ThreadClock
 from quiesce.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.replay.work_time import (
@@ -152,7 +152,7 @@ class RunClock(WorkClock):
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
         super().__init__(holds, begin.at_us / 1e6)
         self.timers: dict[int, Timer] = {}
-        self.catch_up = CatchUp(begin, holds.real_s)
+        self.catch_up = CatchUpClock(begin, holds.real_s)
         self.event_us = begin.at_us
         self.ahead_us = 0
         self.worked_s = 0.0

@@ -36,7 +36,7 @@ from quiesce.fsm.tables.run import (
     STIR,
 )
 from quiesce.replay import meetings
-from quiesce.replay.catch_up import CatchUp
+from quiesce.replay.catch_up import CatchUpClock
 from quiesce.replay.clock_and_random import Randomness
 from quiesce.replay.collector import GC_SCHEDULER
 from quiesce.replay.context import CURRENT, JOB, LIFETIMES
@@ -284,7 +284,7 @@ class Scheduler(RunState):
         reads = journal.reads[MAIN]
         self.clock.main = ThreadClock(journal.beginning, self.clock.source, reads, ReadingCount())
         self.clock.run = self
-        self.catch_up: CatchUp = self.clock.catch_up
+        self.catch_up: CatchUpClock = self.clock.catch_up
         self.thread_timers: dict[Any, None] = {}  # those of the event loops of its threads
         self.processes = Processes()
         self.processes_of_steps = Processes()

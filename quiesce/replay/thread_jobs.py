@@ -25,7 +25,7 @@ from attrs import define, field
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.local.sharing import thread_frames
 from quiesce.replay.blocking import hold_back
-from quiesce.replay.catch_up import CatchUp
+from quiesce.replay.catch_up import CatchUpClock
 from quiesce.replay.clock_and_random import Randomness
 from quiesce.replay.context import BLOCKED, JOB, STARTING_JOB, SUBTASK, THIS_THREAD
 from quiesce.replay.own_work import Wait
@@ -65,7 +65,7 @@ class ThreadJob:
     number: int
     random: Randomness
     subtask: Subtask
-    catch_up: CatchUp
+    catch_up: CatchUpClock
     done: bool = False
     calls: int = 0
     children: list[ThreadJob] = field(factory=list)
@@ -97,7 +97,7 @@ class JobScheduler(Protocol):
     journal: Journal
     transport: Any
     clock: Any
-    catch_up: CatchUp
+    catch_up: CatchUpClock
     subtasks: Subtasks
 
     @property
