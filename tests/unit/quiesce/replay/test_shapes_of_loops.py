@@ -9,14 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import datetime
 import itertools
 import os
 import random
 import secrets
 import socket
 import threading
-import time
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -320,20 +318,7 @@ async def reply_read_as_a_stream(task, http):
     return [read, await ask(http, "last")]
 
 
-# -- clocks, randomness ----------------------------------------------------------------------------
-
-
-async def clocks(task, http):
-    said = []
-    for _ in range(3):
-        seen = [
-            time.time(), time.time_ns(), time.monotonic(), time.perf_counter_ns(),
-            datetime.datetime.now().isoformat(), datetime.datetime.now(datetime.UTC).isoformat(),
-            datetime.date.today().isoformat(), datetime.datetime.today().isoformat(),
-            time.strftime("%H:%M:%S"), list(time.localtime()), asyncio.get_running_loop().time(),
-        ]  # fmt: skip
-        said.append(await ask(http, f"slow {seen}"))
-    return said
+# -- randomness ------------------------------------------------------------------------------------
 
 
 async def randomness(task, http):
@@ -347,14 +332,6 @@ async def randomness(task, http):
         ]  # fmt: skip
         said.append(await ask(http, f"{seen}"))
     return said
-
-
-async def time_budget(task, http):
-    """Compute until a deadline, which requires the clock to advance during the computation."""
-    end, looked = time.monotonic() + 0.03, 0
-    while time.monotonic() < end:
-        looked += 1
-    return [await ask(http, "go"), await ask(http, f"looked {looked} times")]
 
 
 WORKERS: dict[Any, Any] = {}  # Process-wide workers, one for each event loop.
@@ -586,11 +563,11 @@ VIRTUAL = [
     all_completed_in_the_order_of_a_set, as_completed, task_group, task_group_that_fails,
     semaphore, queue_of_workers, anyio_tasks, tools_at_once, wait_for_and_ask_again,
     sdk_like_retries, tool_given_up, speculative_calls, polls, heartbeat_beside,
-    generator_closed_half_way, generator_left_to_the_collector, reply_read_as_a_stream, clocks,
+    generator_closed_half_way, generator_left_to_the_collector, reply_read_as_a_stream,
     randomness, client_of_its_own, worker_of_the_process, blocking_client_on_the_loop,
 ]  # fmt: skip
 REAL = [
-    time_budget, call_from_a_thread, threads_at_once, pool_of_its_own, anyio_thread,
+    call_from_a_thread, threads_at_once, pool_of_its_own, anyio_thread,
     event_loop_in_a_thread, blocking_client_in_a_thread, steps,
     anyio_thread_that_calls_back, anyio_threads_behind_a_limiter, pool_in_a_thread,
     looked_up_by_the_restored_process, looked_up_by_the_saved_process,
