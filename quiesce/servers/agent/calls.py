@@ -38,6 +38,7 @@ from quiesce.replay.event_stream import EventStream, as_response
 from quiesce.replay.other_hosts import OnPiece
 from quiesce.replay.patches.thread_timers import expire_until
 from quiesce.replay.run_clock import SHORT_S
+from quiesce.replay.scheduler import PACING_CHECK_S
 from quiesce.replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
 from quiesce.servers.agent.attached_tools import AttachedSessions
 from quiesce.servers.agent.hidden_progress import HiddenProgress
@@ -114,7 +115,6 @@ NO_SUBSCRIPTION = Reply(
 # A call to a session that takes this long may hang. Calls that wait behind it are charged from then
 # on, so that the loop's time limits can still end the rollout.
 MAX_QUEUED_S = 600.0
-PACING_CHECK_S = 0.05  # A run may come to rest while a saved reply takes its time.
 MAX_JOIN_PAUSE_S = 0.25  # between two tries of a call that may overlap others
 LONG_BODY_BYTES = 1 << 15  # Hashing a shorter body costs less than a header.
 ADMISSION_PAUSE_S = 2.0  # on average, between two tries to enter a full environment
