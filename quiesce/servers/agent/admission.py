@@ -12,23 +12,23 @@ from contextvars import Context
 from quiesce.servers.agent.runs import LoopRun
 
 QUIET_S = 0.02  # A run that repeats no call for this long waits for something else.
-MAX_TURN_S = 1.0
+MAX_ALONE_S = 1.0
 
 
-class CatchUpTurns:
+class CatchUpQueue:
     def __init__(self) -> None:
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._following: asyncio.Task[None] | None = None
 
-    async def wait_for_turn(self, run: LoopRun) -> None:
+    async def admit(self, run: LoopRun) -> None:
         """Return once the run may start. One that skips no time does not have to wait."""
-        if MAX_TURN_S < run.scheduler.catch_up.left_s < math.inf:
-            await self._turn.acquire()
+        if MAX_ALONE_S < run.scheduler.catch_up.left_s < math.inf:
+            await self._lock.acquire()
             self._following = asyncio.create_task(self._follow(run), context=Context())
 
     async def _follow(self, run: LoopRun) -> None:
         scheduler = run.scheduler
-        end_s = scheduler.loop.real_time() + MAX_TURN_S
+        end_s = scheduler.loop.real_time() + MAX_ALONE_S
         caught_up = run.caught_up = asyncio.Future[None]()
         calls_made = -1
         try:
@@ -37,4 +37,4 @@ class CatchUpTurns:
                 if (await asyncio.wait([caught_up], timeout=QUIET_S))[0]:
                     break
         finally:
-            self._turn.release()
+            self._lock.release()

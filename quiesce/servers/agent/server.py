@@ -52,7 +52,7 @@ from quiesce.replay.scope import Scope
 from quiesce.replay.thread_jobs import ThreadCancelled
 from quiesce.servers.agent import control_messages, external
 from quiesce.servers.agent.activity import ActivityRecord, Findings
-from quiesce.servers.agent.admission import CatchUpTurns
+from quiesce.servers.agent.admission import CatchUpQueue
 from quiesce.servers.agent.conversations import Conversations, WorkerTurns
 from quiesce.servers.agent.followers import FollowerWaits, let_followers_quote
 from quiesce.servers.agent.held_blobs import HeldBlobs
@@ -176,7 +176,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._trials: Trials | None = None
         self._followers = FollowerWaits()
         self._turns = WorkerTurns()
-        self._admission = CatchUpTurns()
+        self._admission = CatchUpQueue()
         self._waits = MemoryWaits(self._restart_soon)
         self._restarting: asyncio.Task[None] | None = None
         thread_pools.install()
@@ -657,7 +657,7 @@ class AgentServerCore(RunServer[LoopRun]):
         return self._trials.result_of(request, found) or found
 
     async def _execute(self, run: LoopRun) -> None:
-        await self._admission.wait_for_turn(run)
+        await self._admission.admit(run)
         self._waits.add(run)
         try:
             if self._trials is not None:
