@@ -14,6 +14,8 @@ from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.histories.history import NO_JOURNAL, History, turns_of
 from quiesce.storage.journal.journal import (
+    GIVEN_UP,
+    PIECE,
     REPLY,
     SHARED,
     SUPPLIED,
@@ -184,14 +186,13 @@ def _next_model_call(journal: Record, turns: Sequence[Entry]) -> Entry | None:
 def _before_next_seed(journal: Record, issued: int) -> Record:
     """Keep the journal's first `issued` calls, so that a fork draws its own next sampling seed.
 
-    If the last kept call has its response, or none is kept, also drop the trailing sleeps and
-    thread jobs. The parent may have drawn its seed before they ended, and the fork would repeat it.
+    The time before the next call is dropped too. The parent may have drawn its seed in that time.
     """
-    keys = [event.key for event in journal.events]
-    delivered = len(keys)
-    if not issued or (REPLY, issued) in keys:
-        while delivered and keys[delivered - 1][0] != REPLY:
-            delivered -= 1
+    delivered = len(journal.events)
+    while delivered and journal.events[delivered - 1].issued >= issued:
+        if journal.events[delivered - 1].kind in (REPLY, PIECE, GIVEN_UP):
+            break
+        delivered -= 1
     return truncated(journal, issued, delivered)
 
 

@@ -195,7 +195,6 @@ def _add_tools(parser: argparse.ArgumentParser) -> None:
         metavar="NAME=PATH",
         help="calls to this path of a tool change nothing, not even the answers to other calls",
     )
-    _add_shared(group, "--replay-effects")
     _add_shared(group, "--fast-restore")
     _add_shared(group, "--clock", choices=("active", "real"))
 

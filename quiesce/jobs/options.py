@@ -68,8 +68,6 @@ class AgentOptions(TypedDict, total=False):
     sources: bool
     write_ahead: bool
     record_requests: bool
-    keep_replies: bool
-    replay_effects: bool
     fast_restore: bool
     allow_uncaptured: bool
 
@@ -95,11 +93,8 @@ _SERVERS: Mapping[str, tuple[str, Collection[str]]] = {
         {
             "mode",
             "isolation",
-            "sources",
             "write_ahead",
             "record_requests",
-            "keep_replies",
-            "replay_effects",
             "fast_restore",
             "allow_uncaptured",
         },

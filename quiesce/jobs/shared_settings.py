@@ -105,13 +105,6 @@ SHARED = {
         "../guide/agents.md#tools",
         example="{NAME: APP}",
     ),
-    "--replay-effects": Setting(
-        "agent_options",
-        "",
-        "after a crash, repeat the ids and times of an agent that runs commands or adds files",
-        "replay.md#processes-and-files",
-        example='{"replay_effects": True}',
-    ),
     "--fast-restore": Setting(
         "agent_options",
         "",

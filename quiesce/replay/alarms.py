@@ -121,10 +121,6 @@ class Signals:
     def _ring(self, frame: FrameType | None) -> None:
         handler = self.handler(signal.SIGALRM)
         if callable(handler):
-            if not self.is_in_step:
-                run = self.scope.run
-                what = "is interrupted by its alarm"
-                Context().run(run.loop.call_soon_threadsafe, run.mark_unreplayable, what, ADVICE)
             handler(int(signal.SIGALRM), frame)
         elif handler is not signal.SIG_IGN:
             self.scope.fail(f"The agent's alarm went off, but SIGALRM has no handler. {ADVICE}")

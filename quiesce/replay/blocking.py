@@ -67,7 +67,6 @@ def scope_on_loop() -> Scope | None:
 def serve_threads(scope: Scope, attempt: Callable[[], bool], end_s: float) -> bool:
     """Run the event loop for the calls of threads until `attempt` succeeds or the time is up."""
     run = scope.run
-    run.mark_unreplayable("blocks inside `async def` while threads make calls", ADVICE)
     block = BlockingWait(scope, serves_threads=True)
     has_succeeded = False
     timer: Any
@@ -96,8 +95,6 @@ def is_held(run: Any) -> bool:
 class BlockingWait:
     """One wait of a run on the event loop's thread.
 
-    That run keeps receiving and recording its events, so a replay waits in the same way.
-
     Args:
         serves_threads: Whether the threads of other runs may hold what it waits for.
 
@@ -118,9 +115,7 @@ class BlockingWait:
     def end(self) -> None:
         """Let `wait` return. The run gets no further event until its code has continued."""
         self._has_ended = True
-        before = CURRENT.set(self._run)
-        self._run.admit_callback(None)
-        CURRENT.reset(before)
+        self._run.note_callback()
 
     def wait(self) -> None:
         """Run the event loop until `end`. Raises CancelledError if the run or the loop stops."""
@@ -201,7 +196,6 @@ class BlockingWait:
             if scope is None or not self._excludes(scope):
                 return False
             if self._is_needed(run):  # The calls of its threads overtake this callback.
-                run.mark_unreplayable("has threads that a blocked `async def` may need", ADVICE)
                 self._own.append(handle)
                 return True
             self.held[run] = []

@@ -41,6 +41,7 @@ class CatchUpClock:
     keeps_date = False
     overlaps_calls = True
     _slack_s = SLACK_S
+    _logged_s = math.inf
 
     def __init__(self, beginning: Beginning, real_s: Callable[[], float]) -> None:
         self._beginning = beginning
@@ -53,6 +54,7 @@ class CatchUpClock:
         self.is_active = True
         self.left_s = skippable_s
         self._slack_s = SLACK_S + SLACK_SHARE * logged_s
+        self._logged_s = logged_s
 
     def keep_date(self) -> None:
         """Let the run begin at the date of its journal and never catch up, as a fork does."""
@@ -80,10 +82,13 @@ class CatchUpClock:
     def note_reading(self, reader: FrameType) -> None:
         self.is_observed = self.is_observed or is_users(reader)
 
+    @property
+    def ignores_clocks(self) -> bool:
+        return self.left_s == math.inf and not self.keeps_date
+
     def wait_s(self, at_s: float, *, is_at_rest: bool) -> float:
         """Return how much real time has to pass before the clocks can show this time."""
-        ignores_clocks = self.left_s == math.inf and not self.keeps_date
-        wait_s = at_s - self.now_s() - (self.left_s if is_at_rest or ignores_clocks else 0.0)
+        wait_s = at_s - self.now_s() - (self.left_s if is_at_rest or self.ignores_clocks else 0.0)
         return wait_s if wait_s > TOLERANCE_S else 0.0
 
     def skip_to(self, at_s: float) -> None:
@@ -92,6 +97,14 @@ class CatchUpClock:
             self._offset_s -= skip_s
             if self.keeps_date or self.left_s < math.inf:
                 self._take_off(skip_s)
+
+    def continue_from(self, at_s: float) -> None:
+        """Let the present count as this time of the journal, if that is later."""
+        self._offset_s -= max(0.0, at_s - self.now_s())
+        # The time that it has not needed may have been at rest, and then it is left over.
+        logged_left_s = self._beginning.at_us / 1e6 + self._logged_s - at_s
+        if not self.is_observed and logged_left_s < self.left_s < math.inf:
+            self._take_off(self.left_s - max(0.0, logged_left_s))
 
     def _take_off(self, skip_s: float) -> None:
         self.left_s -= skip_s
@@ -104,6 +117,10 @@ class CatchUpClock:
         # What it has lost by being slow matters only if it measures time.
         excused_s = 0.0 if self.is_observed else self._real_s() - self._began_s
         return self._slack_s < self.left_s - excused_s < math.inf
+
+    def excuse(self) -> None:
+        """Accept any lag at the first new request, because nothing has read the clocks."""
+        self._slack_s = math.inf
 
     def go_live(self) -> None:
         """Show the true time from now on, because the run sends a new request."""

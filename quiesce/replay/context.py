@@ -32,8 +32,6 @@ STEP_NUMBER: ContextVar[int] = ContextVar("quiesce_step_number", default=0)
 STEP_CALL: ContextVar[Any] = ContextVar("quiesce_step_call", default=None)
 # Whether this is a step that is not recorded, such as one in a plain thread.
 IN_UNRECORDED_STEP = ContextVar("quiesce_in_unrecorded_step", default=False)
-# In a recorded step, a counter of its sleeps.
-STEP_SLEEPS: ContextVar[Any] = ContextVar("quiesce_step_sleeps", default=None)
 # Whether work that is submitted to a thread pool stays in that session. WebSocket handlers set it.
 SESSION_IN_POOLS: ContextVar[bool] = ContextVar("quiesce_session_in_pools", default=False)
 # In a resource server, the thread pool futures that the current call has submitted.

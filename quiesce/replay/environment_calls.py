@@ -276,17 +276,12 @@ class EnvironmentCall(StepCall):
             environment.run_again(doubt)
         if not environment.origin.shares_arguments:  # Otherwise that waits for the end.
             await environment.close_predecessor(self._in_thread)
-        is_rerun = self.run.transport.calls.is_rerun
-        if environment.attaches and is_rerun and not environment.replayed_calls:
-            # Its new session may have the old one's name, as after its task or a random number.
-            self.run.has_unchecked_session |= not environment.has_ended_predecessor
         try:
             await environment.revive(self._in_thread)
         except Exception as error:  # noqa: BLE001  # the hooks are user code
-            if not may_lack_session:
+            if not may_lack_session or self.run.may_have_used_lost_session():
                 environment.run_again(f"its session is lost ({_described(error)})")
             self._has_session = False
-            self.run.has_lost_session = True
             environment.is_closed = True
         if must_mark:
             await self._off_loop(self._mark)

@@ -145,7 +145,6 @@ class Environment:
             waits until the state is needed.
         is_plain: Whether its calls are not recorded, and so run again in a replay as any code does.
         is_unsaved: Whether a state is missing, so that a restore has to make all calls again.
-        has_ended_predecessor: Whether it has closed the session of the run that its own replaces.
     """
 
     def __init__(
@@ -167,7 +166,6 @@ class Environment:
         self.is_unsaved = False
         self.is_closed = False
         self.is_slow_to_export = False
-        self.has_ended_predecessor = False
         self.origin = origin
         self._pickle = b""
         self._saved = SavedState()
@@ -226,19 +224,13 @@ class Environment:
     def stop_saving(self, reason: str) -> None:
         self.is_unsaved = True
         what = f"uses a {self.state.holder.kind} whose state is not saved, because {reason}"
-        self.run.note_unrecorded(STEP_FILES, what, f"Its calls are repeated too. {ADVICE}")
+        self.run.note_unrecorded(STEP_FILES, what)
 
     def run_again(self, reason: str) -> NoReturn:
         """Replace the run with one that makes all calls again, and unwind the caller."""
-        run = self.run
         what = f"uses a {self.state.holder.kind} that cannot be restored, because {reason}"
-        if run.on_rerun is not None:
-            run.run_again(Unrecorded(EVENT, what), with_steps=True)
-        if run.loop.is_this_thread():
-            Context().run(run.diverge, f"it {what}")
-        else:
-            Context().run(run.loop.call_soon_threadsafe, run.diverge, f"it {what}")
-        raise asyncio.CancelledError
+        run_again: Callable[..., NoReturn] = self.run.run_again
+        run_again(Unrecorded(EVENT, what), with_steps=True)
 
     # -- saving ----------------------------------------------------------------------------------
 
@@ -414,7 +406,6 @@ class Environment:
             await _call_hook(old, "attach", in_thread)
             was_attached = True
             await _call_hook(old, self.options.close, in_thread)
-            self.has_ended_predecessor = True
         except Exception as error:  # noqa: BLE001  # the hooks are user code
             self._report_unclosed(error, was_attached=was_attached)
 

@@ -19,9 +19,9 @@ import httpx
 from quiesce.models.apis import sse
 from quiesce.replay import executing
 from quiesce.replay.blocking import BlockingWait, scope_on_loop
-from quiesce.replay.event_loop import YIELD_EVERY_BYTES, let_others_run
 from quiesce.util.reply import Reply
 
+YIELD_EVERY_BYTES = 1 << 14  # of a streamed reply; an SDK parses that in about 20 ms
 EXTENSION = "quiesce_event_stream"  # of an `httpx.Response`
 
 
@@ -81,18 +81,13 @@ class EventStream:
             self._wake = None
             wake()
 
-    @property
-    def has_unread_content(self) -> bool:
-        return sse.has_content(b"".join(self._events.copy()))
-
     # -- reading -------------------------------------------------------------------------------
 
     async def read(self) -> bytes:
         """Return the next event, or b"" at the end."""
         while not self._is_readable:
             loop = asyncio.get_running_loop()
-            # `create_future` would number it, but a replay waits less often.
-            grown = asyncio.Future[None](loop=loop)
+            grown: asyncio.Future[None] = loop.create_future()
             wake = functools.partial(_resolve, grown)
             is_own = loop is self._run.loop
             self._wait_with(wake if is_own else functools.partial(_call_on, loop, wake))
@@ -103,7 +98,7 @@ class EventStream:
         before = self.taken_bytes // YIELD_EVERY_BYTES
         event = self._take()
         if self.taken_bytes // YIELD_EVERY_BYTES > before:
-            await let_others_run()  # Parsing a long reply would block them.
+            await asyncio.sleep(0)  # Parsing a long reply would block other runs.
         return event
 
     def read_blocking(self) -> bytes:

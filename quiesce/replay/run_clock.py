@@ -11,9 +11,7 @@ from contextvars import Context
 from types import FrameType
 from typing import Any, Protocol
 
-from quiesce.replay import subtasks
 from quiesce.replay.catch_up import CatchUpClock
-from quiesce.replay.thread_clock import Source, ThreadClock
 from quiesce.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.replay.work_time import (
     EPSILON_S,
@@ -23,12 +21,14 @@ from quiesce.replay.work_time import (
     Stopwatch,
     WorkClock,
 )
-from quiesce.storage.journal.journal import TIMER, Beginning, Event, Journal
+from quiesce.storage.journal.journal import Beginning, Event, Journal
+from quiesce.storage.journal.unrecorded import EVENT
 
 # A timer this short is taken to be a poll. It may fire this far ahead of a server's last report,
 # so that it does not cost a request each time.
 SHORT_S = 0.25
 MIN_WORK_S = 0.05  # A run that takes less to react to an event may only have waited for its turn.
+MIN_GAP_S = 0.01  # A call that follows an event this soon counts as made at that event.
 MIN_AHEAD_US = 50_000  # A smaller lead of the true time is not recorded.
 # A stall is found after the run has read its clock, which then stands still for at most this long.
 MAX_AHEAD_S = 1.0
@@ -48,7 +48,6 @@ class TimerScheduler(Protocol):
     clock: RunClock
     jobs: ThreadJobs
     journal: Journal
-    unrepeatable: str | None
 
     @property
     def may_wait_for_peer(self) -> bool:
@@ -61,27 +60,19 @@ class TimerScheduler(Protocol):
     def is_at_work(self, frames: Mapping[int, FrameType]) -> bool:
         """Return whether it does something that quiesce cannot hold."""
 
-    def time(self) -> float:
-        """Return the run's time as its timers count it, in seconds."""
+    def fire_timer(self, timer: Timer) -> None: ...
 
-    def enqueue(
-        self,
-        kind: str,
-        number: int,
-        deliver: Callable[[], None],
-        is_obsolete: Callable[[], bool],
-    ) -> None:
-        """Queue an event. `deliver` delivers it, unless `is_obsolete` returns True by then."""
+    def note_wait_expired(self, task: Any, *, is_limit: bool) -> None: ...
+
+
+class _ReplayTime(Protocol):
+    def now_s(self) -> float: ...
 
 
 class Timer(asyncio.TimerHandle):
     """The handle that `call_at` returns to an agent loop's code.
 
-    The callback runs only when the scheduler delivers the timer's event. `when()` is on the
-    `RunClock`, and not on the clock that the loop reads.
-
-    Attributes:
-        earliest_s: When it would be due if the loop's code took no time, which a replay changes.
+    `when()` is on the `RunClock`, and not on the clock that the loop reads.
     """
 
     def __init__(
@@ -93,15 +84,16 @@ class Timer(asyncio.TimerHandle):
         *,
         context: Context | None,
     ) -> None:
-        super().__init__(scheduler.time() + delay_s, callback, args, scheduler.loop, context)
+        when_s = scheduler.clock.read_s() + delay_s
+        super().__init__(when_s, callback, args, scheduler.loop, context)
         self._scheduler = scheduler
-        self.setter = subtasks.current()
+        self._task = asyncio.current_task(scheduler.loop)
         self.delay_s = delay_s
-        self.earliest_s = scheduler.clock.event_us / 1e6 + delay_s
         self.number = scheduler.clock.add(self)
 
     def cancel(self) -> None:
         self._scheduler.clock.timers.pop(self.number, None)
+        self._task = None
         super().cancel()
 
     @property
@@ -113,15 +105,15 @@ class Timer(asyncio.TimerHandle):
     def may_limit_wait_for_peer(self) -> bool:
         return self.is_time_limit and self._scheduler.may_wait_for_peer
 
-    def enqueue(self) -> None:
-        """Queue the timer's callback with the scheduler, now that its time has elapsed."""
-        self._scheduler.enqueue(TIMER, self.number, self.fire, self.cancelled)
+    def release(self) -> None:
+        """Have the callback run, now that its time has elapsed."""
+        self._scheduler.clock.timers.pop(self.number, None)
+        self._scheduler.fire_timer(self)
 
     def fire(self) -> None:
-        """Run the callback now."""
-        self._scheduler.clock.timers.pop(self.number, None)
-        if self.setter is not None and self.is_time_limit:
-            self.setter.note_timeout()
+        if self.is_time_limit or self._callback is END_OF_SLEEP:  # type: ignore[attr-defined]
+            self._scheduler.note_wait_expired(self._task, is_limit=self.is_time_limit)
+        self._task = None
         run_now(self)
 
 
@@ -132,29 +124,31 @@ def due_time_s(limit: asyncio.Timeout) -> float | None:
 
 
 class RunClock(WorkClock):
-    """The time of a run's timers and of `quiesce.elapsed()`. It is stopped during a replay.
+    """The time of a run's timers and of `quiesce.elapsed()`.
 
     After a hold, several timers and replies may be overdue. They are released in the order of their
     times, and each only after the loop has reacted to the one before. While the run's threads or
     processes work, no hold stops this clock.
 
     Attributes:
-        main: Records the blocking work on the event loop that precedes a timer.
+        replay: Until the run is live, what keeps its time and fires its timers.
         catch_up: The time that the run's code reads.
-        event_us: The time of the last event.
-        ahead_us: How far the time that the code reads was ahead then.
+        shift_s: How far the journal's times are ahead, because a replay has needed less time.
+        event_s: The time of the last event.
+        ahead_s: How far the time that the code reads was ahead then.
         worked_s: For how long the run has not been at rest.
     """
 
-    main: ThreadClock
+    replay: _ReplayTime | None = None
+    shift_s = 0.0
     run: TimerScheduler | None = None  # until it is over
 
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
         super().__init__(holds, begin.at_us / 1e6)
         self.timers: dict[int, Timer] = {}
         self.catch_up = CatchUpClock(begin, holds.real_s)
-        self.event_us = begin.at_us
-        self.ahead_us = 0
+        self.event_s = begin.at_us / 1e6
+        self.ahead_s = 0.0
         self.worked_s = 0.0
         self._newest_timer = 0
         self._loop = loop
@@ -172,49 +166,44 @@ class RunClock(WorkClock):
         self._unrested_since_s: float | None = None  # in real time
         self._work_began: tuple[float, float] | None = None  # in real time, and on this clock
         self._reacting_since_s: float | None = None
+        self._gap_began = 0.0, 0.0  # the time that the code reads, and `worked_s`
 
-    def elapsed_s(self) -> float:
-        """Return the time, which in a replay runs on from the last event. Any thread may ask."""
-        if self._watch.is_running:
-            return self.peek_s()
-        return self.peek_s() + max(0, self.main.peek_ns() / 1e3 - self.main.span_us) / 1e6
+    def peek_s(self) -> float:
+        """Return the time. Any thread may call this."""
+        replay = self.replay
+        return super().peek_s() if replay is None else max(self._seen_s, replay.now_s())
 
-    def elapsed_us(self) -> int:
-        """Return the run's monotonic time."""
-        return round(self.read_s() * 1e6)
+    @property
+    def has_moved_on(self) -> bool:
+        """Whether time has passed since the last event."""
+        return self.peek_s() - self.event_s >= MIN_GAP_S
 
-    def now(self) -> tuple[int, int]:
-        """Return the monotonic time and the wall-clock time, in microseconds."""
-        return self._with_wall_time(self.elapsed_us())
+    def stamp(self) -> tuple[int, int, int]:
+        """Return the times of an `Event` that happens now."""
+        at_s = max(self.read_s(), self.event_s)
+        self.catch_up.skip_to(at_s + self.ahead_s)
+        at_us = round((at_s + self.shift_s) * 1e6)
+        ahead_us = round(self.catch_up.now_s() * 1e6) - at_us
+        return at_us, at_us + self._wall_offset_us, ahead_us if ahead_us >= MIN_AHEAD_US else 0
 
-    def stamp(self, timer: Timer | None) -> tuple[int, int, int]:
-        """Return the times of an `Event` that is being delivered now, given its timer, if any."""
+    def show(self, event: Event) -> None:
+        """Note that an event happens now, or happens again."""
+        self.event_s = event.at_us / 1e6 - self.shift_s
+        self.ahead_s = event.ahead_us / 1e6 + self.shift_s
+        self._wall_offset_us = event.wall_us - event.at_us
+        self._begin_reaction(has_slept=False)
+
+    def shift(self, by_s: float) -> None:
+        """Leave this much of the journal's time off this clock."""
+        self.shift_s += by_s
+        self.ahead_s += by_s
+
+    def _begin_reaction(self, *, has_slept: bool) -> None:
         self._peers_delayed_s = self.holds.delayed_s
         self._spared_s = 0.0
-        self.has_slept = timer is not None
-        at_us = max(self.elapsed_us(), self.event_us)
-        self.catch_up.skip_to((at_us + self.ahead_us) / 1e6)
-        ahead_us = round(self.catch_up.now_s() * 1e6) - at_us
-        ahead_us = max(ahead_us if ahead_us >= MIN_AHEAD_US else 0, self.main.span_us - at_us)
-        self.ahead_us = ahead_us
-        return *self._with_wall_time(at_us), ahead_us
-
-    def _with_wall_time(self, at_us: int) -> tuple[int, int]:
-        """Return this monotonic time together with the matching wall-clock time."""
-        return at_us, at_us + self._wall_offset_us
-
-    def set_to(self, event: Event) -> None:
-        """Set the stopped clock to the time at which a saved event was delivered."""
-        self.reset(event.at_us / 1e6)
-        self._wall_offset_us = event.wall_us - event.at_us
-        self.ahead_us = event.ahead_us
-        self.catch_up.skip_to((event.at_us + event.ahead_us) / 1e6)
-
-    def go_live(self, at_s: float) -> None:
-        """Start the clock after a replay, which has brought the loop to this time."""
-        self.reset(max(at_s, self._seen_s))
-        self._deadlines = sorted((timer.when(), number) for number, timer in self.timers.items())
-        self.start()
+        self.has_slept = has_slept
+        self._reacting_since_s = now_s = self.catch_up.now_s()
+        self._gap_began = now_s, self.worked_s
 
     def end(self) -> None:
         """Let the timers of a run that is over follow real time, so that its cleanup can end."""
@@ -229,19 +218,14 @@ class RunClock(WorkClock):
         self._cancel_alarm()
         self.start()
 
-    @property
-    def next_timer(self) -> int:
-        return self._newest_timer + 1
-
     def add(self, timer: Timer) -> int:
-        """Register a timer and return its number, which is the same in a replay."""
+        """Register a timer and return its number."""
         if len(self._deadlines) > 2 * len(self.timers):
             self._deadlines = sorted(item for item in self._deadlines if item[1] in self.timers)
         self._newest_timer += 1
         number = self._newest_timer
         self.timers[number] = timer
-        deadline_s = self.read_s() + timer.delay_s
-        heapq.heappush(self._deadlines, (deadline_s, number))
+        heapq.heappush(self._deadlines, (timer.when(), number))
         self._set_alarm(timer.delay_s)
         return number
 
@@ -252,7 +236,7 @@ class RunClock(WorkClock):
         end_s = self.calls[number].at_s
         if not self._is_first(number) or self._is_delivering or self._calls_behind(end_s):
             return False
-        return end_s <= self._next_deadline_s() + EPSILON_S
+        return end_s <= self.next_deadline_s() + EPSILON_S
 
     def _is_first(self, number: int) -> bool:
         """Return whether no other finished call precedes this one."""
@@ -303,17 +287,27 @@ class RunClock(WorkClock):
         if self.timers or self._early_replies:
             self._set_alarm(0.0)
 
-    def _next_deadline_s(self) -> float:
+    def next_deadline_s(self) -> float:
         while self._deadlines and self._deadlines[0][1] not in self.timers:
             heapq.heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else math.inf
+
+    def next_timer(self) -> Timer | None:
+        return None if self.next_deadline_s() == math.inf else self.timers[self._deadlines[0][1]]
+
+    def release_next_timer(self) -> None:
+        timer = self.timers[heapq.heappop(self._deadlines)[1]]
+        if self.replay is None:
+            self.catch_up.skip_to(self.peek_s() + self.ahead_s)
+        self._begin_reaction(has_slept=True)
+        timer.release()
 
     def _advance(self) -> None:
         """Release the next reply or timer if it is due, or else arrange to check again."""
         for number, waiting in self._early_replies.items():
             if not waiting.done() and self.is_due(number):
                 waiting.set_result(None)
-        deadline_s = self._next_deadline_s()
+        deadline_s = self.next_deadline_s()
         work_left_s = deadline_s - self._follow_work()
         if self._is_delivering or not self._watch.is_running or deadline_s == math.inf:
             return
@@ -331,11 +325,10 @@ class RunClock(WorkClock):
             if all(call.is_running or call.at_s >= deadline_s - EPSILON_S for call in calls):
                 self._set_alarm(left_s)
         elif has_outlasted or self._may_fire(timer, deadline_s):
-            heapq.heappop(self._deadlines)
             if not 0 <= self.peek_s() - deadline_s < SHORT_S:
                 self.reset(max(self._seen_s, deadline_s))
             self._is_delivering = not self._is_over
-            timer.enqueue()
+            self.release_next_timer()
             if self._is_over:
                 self._on_change()
 
@@ -410,8 +403,17 @@ class RunClock(WorkClock):
         """Leave a step on the event loop's thread out of the run's reaction to its last event."""
         began_s = self.catch_up.now_s()
         yield
+        took_s = self.catch_up.now_s() - began_s
+        self._gap_began = self._gap_began[0] + took_s, self._gap_began[1]
         if self._reacting_since_s is not None:
-            self._reacting_since_s += self.catch_up.now_s() - began_s
+            self._reacting_since_s += took_s
+
+    def count_gap(self) -> None:
+        """Count the time since the last event or timer as work, because no call was open in it."""
+        self.count_work()
+        since_s, worked_s = self._gap_began
+        self.worked_s = max(self.worked_s, worked_s + self.catch_up.now_s() - since_s)
+        self._reacting_since_s = None
 
     def note_idle(self) -> None:
         """Count the run's reaction to its last event, and follow the work that it has started."""
@@ -422,36 +424,10 @@ class RunClock(WorkClock):
         if self.count_work():
             self.holds.keep_sampling(self.count_work)
 
-    # -- the time of the code on the event loop ----------------------------------------------------
-
-    @property
-    def source(self) -> Source:
-        """The time that passes for code that runs."""
-        source: Source = self._loop.real_source()
-        return source
-
-    def shown_ns(self) -> int:
-        return (round(self.peek_s() * 1e6) + self.ahead_us) * 1000
-
     def begin(self) -> None:
         """Note that the run's code starts."""
         self.catch_up.begin()
-        self.main.resume_at(self.shown_ns())
-        self._reacting_since_s = self.catch_up.now_s()
-
-    def show(self, event: Event) -> None:
-        """Note that an event is being delivered."""
-        self.event_us = event.at_us
-        self.main.begin_span(event.at_us + event.ahead_us, event.wall_us + event.ahead_us)
-        self._reacting_since_s = self.catch_up.now_s()
-
-    def start(self) -> None:
-        super().start()
-        self.main.resume_at(self.shown_ns())
-
-    def take_back(self, stall_s: float) -> None:
-        super().take_back(stall_s)
-        self.main.resume_at(self.shown_ns())
+        self._begin_reaction(has_slept=False)
 
     # -- runs that poll for another run, or wait for it in a thread ----------------------------
 
@@ -467,7 +443,9 @@ class RunClock(WorkClock):
 
     def is_waiting(self, frames: Mapping[int, FrameType]) -> bool:
         run = self._watched
-        if run is None or run.unrepeatable or self.calls or not self._watch.is_running:
+        if run is None or self.calls or not self._watch.is_running:
+            return False
+        if any(action.kind == EVENT for action in run.journal.unrecorded):
             return False
         locked = run.jobs.locked(frames)
         return all(locked) if locked else self.has_slept

@@ -12,7 +12,6 @@ import contextlib
 import functools
 import hashlib
 import inspect
-import itertools
 import json
 import mmap
 import os
@@ -37,7 +36,6 @@ from quiesce.replay.context import (
     STEP_GENERATORS,
     STEP_NUMBER,
     STEP_OF,
-    STEP_SLEEPS,
     current_run,
     submit_to_loop,
 )
@@ -52,7 +50,6 @@ from quiesce.storage.journal.unrecorded import (
     STEP_CHANGE,
     STEP_CONNECTION,
     STEP_FILES,
-    STEP_FILES_ADVICE,
     Unrecorded,
     step_change,
 )
@@ -61,13 +58,10 @@ from quiesce.util.reply import PICKLED, Reply
 
 RAISED = 422  # the status of an exception, so that a repair repeats its step and a reader sees it
 MAX_COMPARED = 2_000  # objects in a step's inputs, which are read before and after each call
-INTERRUPTED = Unrecorded(CONNECTION, "has a step with a connection, which a crash has interrupted")
-EXPIRED = Unrecorded(CONNECTION, "has a step with a connection, which has failed after a crash")
-_CHANGES = (
-    "Its steps run again too, and it cannot be forked after this one. To avoid that, return the "
-    "new values from the step, or use `checkpointed`. Keep counters, caches and large data in "
-    "globals."
+INTERRUPTED = Unrecorded(
+    CONNECTION, "has a step with a connection, whose session cannot be checked"
 )
+EXPIRED = Unrecorded(CONNECTION, "has a step with a connection, which has failed after a crash")
 
 
 class StepFailed(Exception):
@@ -125,8 +119,8 @@ def step[**P, T](
             and real randomness there, and a crash raises `StepFailed`.
         timeout_s: Kill that process after this many seconds, and raise `StepFailed`.
         repeatable: Declare that calling the function twice does no harm, and that it opens no
-            session, as with a search. If a crash interrupts any other step that uses a connection,
-            its rollout runs again.
+            session, as with a search. After a crash, any other step that uses a connection makes
+            its rollout run again, unless it asks for its key.
 
     Returns:
         A function that takes the same arguments as `work`, or a decorator if `work` is omitted.
@@ -218,7 +212,7 @@ def elapsed() -> float:
     run = CURRENT.get() or STEP_OF.get() or run_of_thread()
     if run is None:
         return monotonic()
-    return float(run.clock.elapsed_s() - run.journal.beginning.at_us / 1e6)
+    return float(run.clock.peek_s() - run.journal.beginning.at_us / 1e6)
 
 
 @define(eq=False)
@@ -358,7 +352,7 @@ class StepCall:
                 self.note_change("arguments, object or closure change during it, or are returned")
 
     def note_change(self, what: str) -> None:
-        self.run.note_unrecorded(*step_change(self.name, what), _CHANGES)
+        self.run.note_unrecorded(*step_change(self.name, what))
 
     # -- connections ------------------------------------------------------------------------------
 
@@ -395,7 +389,9 @@ class StepCall:
         if run.over:
             return
         marks = run.step_marks
-        is_unsafe = self._is_unsafe and not self.is_repeatable
+        # The error of a session that has expired can look like any other result.
+        may_have_expired = run.had_step_connection and run.has_skipped_step and not self._key
+        is_unsafe = (self._is_unsafe or may_have_expired) and not self.is_repeatable
         if self._shared_flags is not None and os.getpid() != run.pid:
             self._shared_flags[0] = self.has_connected = True
             if is_unsafe:
@@ -408,20 +404,16 @@ class StepCall:
         self.has_connected = True
         if not self.is_repeatable:
             self._mark()
-            advice = "If it is safe to repeat, pass `repeatable=True` to `step`."
             what = f"has the step {self.name}, which connects to {what}"
-            run.note_unrecorded(STEP_CONNECTION, what, advice)
+            run.note_unrecorded(STEP_CONNECTION, what)
 
     def _check_session(self, *, has_failed: bool) -> None:
         """Run again if this may be the first call to a session that expired in the downtime."""
         run = self.run
         if not self.has_connected or run.over or self.name in run.connected_steps:
             return
-        if run.has_skipped_step:
-            if has_failed and run.on_rerun is not None:
-                run.run_again(EXPIRED, with_steps=True)
-            # The function may have caught the error, and returned it as a text.
-            run.has_unchecked_session |= run.has_noted(STEP_CONNECTION)
+        if run.has_skipped_step and has_failed and run.on_rerun is not None:
+            run.run_again(EXPIRED, with_steps=True)
         if not has_failed:
             run.connected_steps[self.name] = None
 
@@ -446,12 +438,8 @@ class StepCall:
         if step_values.may_have_key(ending, outcome):
             outcome = step_values.UNSAVED
         if outcome is step_values.UNSAVED and self.run is not None:
-            self.run.note_unrecorded(
-                STEP_FILES,
-                f"calls the step {self.name}, whose outcome cannot be saved",
-                "Its steps run again too. To avoid that, return and raise only values that have "
-                "no keys, and that pickle copies without loss.",
-            )
+            what = f"calls the step {self.name}, whose outcome cannot be saved"
+            self.run.note_unrecorded(STEP_FILES, what)
         return outcome
 
 
@@ -474,13 +462,12 @@ def context_outside_runs() -> Context:
     return context
 
 
-def context_of_step(seeded: SeededGenerators | None, number: int) -> Context:
+def context_of_step(seeded: SeededGenerators, number: int) -> Context:
     """Return the context of a step, which shares only the seeded generators with its run."""
     context = context_outside_runs()
     context.run(STEP_OF.set, CURRENT.get())
     context.run(STEP_NUMBER.set, number)
-    context.run(STEP_SLEEPS.set, itertools.count())
-    if seeded is not None and not seeded.is_single_stream:
+    if not seeded.is_single_stream:
         context.run(STEP_GENERATORS.set, (seeded, f"step {number}"))
     return context
 
@@ -520,7 +507,7 @@ def _inputs(run: Any, bound: functools.partial[Any]) -> str:
     """Return the digest of a step's inputs, and note if it is given the run's temporary files."""
     # No hook would see a server or a C library write there for the step.
     if run.temporary_files.are_named_in(call_inputs.plain_values([bound.args, bound.keywords])):
-        run.note_unrecorded(STEP_FILES, "passes its temporary files to a step", STEP_FILES_ADVICE)
+        run.note_unrecorded(STEP_FILES, "passes its temporary files to a step")
     return call_inputs.of_step(bound)
 
 

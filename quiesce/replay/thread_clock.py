@@ -1,4 +1,4 @@
-"""The recorded clock of a replayed tool's session. A run keeps the time of its timers on one too.
+"""The recorded clock of a replayed tool's session.
 
 It runs in real time, and is set when a request or an event begins. A span is the time from one of
 those to the next. Each reading is recorded under its span and its place in the code. A replay that
@@ -32,7 +32,6 @@ Source = Callable[[], int]  # returns a monotonic time, in nanoseconds
 # A session may record this many readings at once, and gets some back with each call.
 MAX_READINGS = 50_000
 READINGS_PER_CALL = 2_000
-MIN_WORK_NS = 10_000_000  # Shorter work is not worth a reading of its own.
 _PLACES: dict[object, str] = {}
 
 
@@ -125,14 +124,6 @@ class ThreadClock:
 
     def read_wall_ns(self, reader: FrameType) -> int:
         return self.read_ns(reader) + self.epoch_ns
-
-    def keep_time(self, place: str, *, is_live: bool) -> None:
-        """Record the time if the thread has worked since its last reading, or repeat that."""
-        if place in self._due:
-            self._set(max(self.last_ns, next(self._due[place], 0)))
-        elif is_live and (at_ns := self.peek_ns()) >= self.last_ns + MIN_WORK_NS:
-            self.last_ns = at_ns
-            self._new.append((self.span_us, place, at_ns))
 
     def peek_ns(self) -> int:
         """Return the monotonic time without recording it."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import threading
 from pathlib import Path
@@ -16,7 +15,6 @@ ThreadState = Literal["working", "sleeping", "polling", "locked"]
 # A thread that waits for the GIL uses some CPU time in every switch interval.
 QUIET_SWITCH_INTERVALS = 4
 MAX_POLLING_CPU_SHARE = 0.1
-MAX_LOCKING_CPU_NS = 2_000_000  # for a thread that is about to wait at a lock
 _IO_MODULES = ("selectors", "socket", "ssl", "subprocess", f"{__package__}.patches.sockets")
 
 
@@ -28,7 +26,6 @@ class ThreadProbe:
     _cpu_ns: int = -1
     _checked_ns: int = 0
     _state: ThreadState = "working"
-    _noted_cpu_ns: int | None = None
 
     @property
     def _clock(self) -> int:
@@ -37,23 +34,6 @@ class ThreadProbe:
 
     def _read_channel(self) -> bytes:
         return Path(f"/proc/self/task/{self._native_id}/wchan").read_bytes()
-
-    def note_cpu_time(self) -> None:
-        with contextlib.suppress(OSError):
-            self._noted_cpu_ns = clock_gettime_ns(self._clock)
-
-    def may_be_locked(self, frame: FrameType) -> bool:
-        """Return False if the thread is in I/O or asleep, or has worked since `note_cpu_time`."""
-        if waiting_frame(frame).f_globals is vars(threading):
-            return True
-        if is_sleep(frame) or not is_locked(frame):
-            return False
-        try:
-            now_ns = clock_gettime_ns(self._clock)
-            used_ns = now_ns - (self._noted_cpu_ns or now_ns)
-            return used_ns < MAX_LOCKING_CPU_NS and b"futex" in self._read_channel()
-        except OSError:
-            return True
 
     def state(self, frame: FrameType) -> ThreadState:
         """Return what the thread has done since the last query. I/O and the unknown are work.

@@ -77,7 +77,6 @@ class BatchSettings:
     token_ids: bool = False
     api_key_env: str | None = None
     openai_base_url: str | None = None
-    replay_effects: bool = False
     fast_restore: bool = False
     clock: ClockKind = "active"
     no_call_retries: bool = False
@@ -91,12 +90,10 @@ class BatchSettings:
             ValueError: The settings do not fit together.
         """
         agent_options = {"call_retries": not self.no_call_retries}
-        for name in ("replay_effects", "fast_restore"):
-            if getattr(self, name):
-                agent_options[name] = True
-                if self.command is not None:
-                    flag = name.replace("_", "-")
-                    raise ValueError(f"--{flag} applies only to --agent. Leave it out.")
+        if self.fast_restore:
+            agent_options["fast_restore"] = True
+            if self.command is not None:
+                raise ValueError("--fast-restore applies only to --agent. Leave it out.")
         tokens = "wanted" if self.token_ids and not rescores else "given"
         specs = server_specs(
             agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,

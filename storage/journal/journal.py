@@ -1,8 +1,7 @@
 """The journal, which is the ordered record of a rollout's calls and events that a run replays.
 
-An agent loop is a function of its task and of the events that it receives. Running it again and
-delivering the same events in the same order brings it back to the same state. A call that differs
-from the next recorded one is a mismatch.
+A restore runs the agent loop again, and gives each call the outcome of an equal recorded one, in
+the recorded order. A call that has no equal is a mismatch.
 """
 
 from __future__ import annotations
@@ -39,8 +38,9 @@ _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", cty
 # What plays the rollout: a loop in an agent server, a program, or a loop in the trainer's process.
 Kind = Literal["loop", "program", "local"]
 STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process
-REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
-PIECE = "piece"  # the event that gives the loop more of a streamed reply
+# The kinds of events: the loop gets a call's outcome or more of a stream, gives a call up, or has
+# let time pass before its next call. Any other kind, as of an earlier release, is like the last.
+REPLY, PIECE, GIVEN_UP, TIME = "reply", "piece", "given_up", "time"
 SHARED = "shared-"  # marks the key of a row that a fork copied from its parent: `child/shared-3`
 SUPPLIED = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
 MAX_QUOTED_CALLS = 16  # how many recent replies a request is searched for repeats of
@@ -100,6 +100,7 @@ class Entry:
             it got that failure, as ranges from a first to a last number. They are no retries.
             A call leaves them when a run makes it as a reaction to the failure. One that a rerun
             makes again under a new number joins them.
+        sender: If its run had several tasks or threads, a number for the one that made it.
     """
 
     number: int
@@ -122,6 +123,7 @@ class Entry:
     holds_images: bool = False
     last_overlap: int = 0
     preceded_by: tuple[tuple[int, int], ...] = ()
+    sender: int = 0
 
     @property
     def committed(self) -> bool:
@@ -166,18 +168,25 @@ class Entry:
         return kind == (self.server, self.method, self.route, self.digest)
 
 
+def describe_difference(saved: Entry, server: str, method: str, route: str, digest: str) -> str:
+    return (
+        f"{method} {server}{route} with body {digest[:8]} differs from the saved run's "
+        f"call {saved.number}: {saved.method} {saved.server}{saved.route} with body "
+        f"{saved.digest[:8]}"
+    )
+
+
 def as_unused(entry: Entry) -> Entry:
     """Return a call as one that does not count. It stays because later calls may quote it."""
     return evolve(entry, unused=True, abandoned=True, no_turn=True, row=None, revision=None)
 
 
 class Event(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """One event that was delivered to the loop.
+    """One thing that happened to the loop.
 
     Attributes:
-        kind: A call's reply or a piece of it, a timer firing, a message or result from a thread
-            job, or a wake-up of one of the loop's tasks from outside the run.
-        number: The number of that call, timer, job or task, or -1 if another run woke the loop.
+        kind: `REPLY`, `PIECE`, `GIVEN_UP` or `TIME`.
+        number: The number of its call, if it has one.
         issued: How many calls the loop had made before the event.
         at_us: The run's monotonic time at delivery.
         wall_us: The run's wall-clock time at delivery.
@@ -476,6 +485,7 @@ class Journal:
         # They are cached so that each turn does not scan all earlier ones.
         self._scanned, self._before = 0, list[Entry]()
         self.replayed_turns = 0
+        self.repeated = 0  # how many saved calls this run has made again
         self.revisions = _last_revisions(self._entries)
         self._order: dict[int, int] | None = None  # in a rerun, each call's position, by number
         self._furthest = 0
@@ -492,6 +502,11 @@ class Journal:
     def issued(self) -> int:
         """The number of calls that this run has made, up to the first that it has yet to repeat."""
         return len(self._entries) - self.unreplayed
+
+    @property
+    def size(self) -> int:
+        """The number of its calls, saved or new."""
+        return len(self._entries)
 
     @property
     def reached(self) -> int:
@@ -511,11 +526,20 @@ class Journal:
     def forget_order(self, timed: Iterable[Entry]) -> None:
         """Drop the events in the middle of a replay. `timed` has the entries with their times."""
         self._entries = list(timed)
-        self.replace_events([], lambda _: 0)
+        self._events = []
+        self.delivered = 0
+        for at, handover in enumerate(self.handovers[:]):  # Threads may be appending.
+            self.handovers[at] = handover._replace(delivered=0)
+        self.version = next(_VERSIONS)
 
     def unclaimed(self) -> list[Entry]:
         """Return the saved calls that this run has yet to repeat."""
         return [entry for entry in self._entries[self.issued :] if entry.number not in self._early]
+
+    def claim_unused(self) -> None:
+        """Pass the next saved calls if they do not count, because no run repeats those."""
+        while self.unreplayed and (entry := self.entry(self.issued + 1)).unused:
+            self._claim(entry, entry.server, entry.method, entry.route, entry.digest)
 
     def issue(
         self,
@@ -529,26 +553,19 @@ class Journal:
         number: int | None = None,
         inputs: str = "",
         holds_images: bool = False,
+        sender: int = 0,
     ) -> Entry:
         """Return the entry for the loop's next call, which is a saved one while any are left.
 
-        An unordered replay or a rerun passes the `number` that it has chosen for the call.
+        A replay or a rerun passes the `number` that it has chosen for the call.
 
         Raises:
-            ReplayMismatch: The call differs from the next saved one, or comes before an event that
-                preceded it in the saved run.
+            ReplayMismatch: The call differs from the saved one with that number.
         """
-        event = None if number else self.next_event()
         number = number or self.issued + 1
         if "=" in route:
             self.keys.note(number, route, self._has_received, model=model)
         route = recorded_route(route)
-        if event is not None and self.issued >= event.issued:
-            raise ReplayMismatch(
-                f"{method} {server}{route} is call {number}, but this run has not yet "
-                f"received {event.kind} {event.number}. The saved run received that after "
-                f"{event.issued} calls"
-            )
         if self._order is not None:
             self._order[number] = len(self._order)
             self._furthest = max(self._furthest, number)
@@ -570,6 +587,7 @@ class Journal:
             request=patch,
             inputs=inputs,
             holds_images=holds_images,
+            sender=sender,
         )
         self._entries.append(entry)
         self.version = next(_VERSIONS)
@@ -639,12 +657,8 @@ class Journal:
         `kind` is the new call's server, method, route and body digest.
         """
         if not entry.is_kind(*kind):
-            server, method, route, digest = kind
-            raise ReplayMismatch(
-                f"{method} {server}{route} with body {digest[:8]} differs from the saved run's "
-                f"call {entry.number}: {entry.method} {entry.server}{entry.route} with body "
-                f"{entry.digest[:8]}"
-            )
+            raise ReplayMismatch(describe_difference(entry, *kind))
+        self.repeated += 1
         self._early.add(entry.number)
         while self.issued + 1 in self._early:
             self._early.remove(self.issued + 1)
@@ -815,10 +829,9 @@ class Journal:
                 return fork.seed
         return self.beginning.seed
 
-    def replay_event(self) -> None:
-        """Advance past the next saved event."""
-        self.delivered += 1
-        self.version = next(_VERSIONS)  # the loop will read its clock again
+    def pass_events(self, count: int) -> None:
+        """Note that a replay has got past this many saved events."""
+        self.delivered = max(self.delivered, count)
 
     def record_event(self, event: Event) -> None:
         """Record a new event. Of consecutive pieces, only the first and the last are kept."""
@@ -828,15 +841,6 @@ class Journal:
         else:
             self._events.append(event)
             self.delivered += 1
-        self.version = next(_VERSIONS)
-
-    def replace_events(self, events: list[Event], renumber: Callable[[int], int]) -> None:
-        """Replace all events with delivered ones. `renumber` converts a count of the old ones."""
-        self._events = events
-        self.delivered = len(events)
-        self.forks = tuple(fork._replace(event=renumber(fork.event)) for fork in self.forks)
-        for at, handover in enumerate(self.handovers[:]):  # Threads may be appending.
-            self.handovers[at] = handover._replace(delivered=renumber(handover.delivered))
         self.version = next(_VERSIONS)
 
     # -- views ---------------------------------------------------------------------------------

@@ -98,6 +98,8 @@ def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[
         record["last_overlap"] = entry.last_overlap
     if entry.preceded_by:
         record["preceded_by"] = entry.preceded_by
+    if entry.sender:
+        record["sender"] = entry.sender
     if entry.row is not None:
         record["row"] = entry.row
     if entry.revision is not None:
@@ -283,6 +285,7 @@ class _Entry(Struct, gc=False):
     holds_images: bool = False
     last_overlap: int = 0
     preceded_by: tuple[tuple[int, int], ...] = ()
+    sender: int = 0
 
     def build(self, number: int, outcomes: _Outcomes) -> Entry:
         """Build the `Entry` of call `number`.
@@ -315,6 +318,7 @@ class _Entry(Struct, gc=False):
             self.holds_images,
             self.last_overlap,
             self.preceded_by,
+            self.sender,
         )
 
 

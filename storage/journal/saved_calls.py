@@ -26,7 +26,6 @@ from quiesce.storage.journal.journal import (
 from quiesce.storage.journal.unrecorded import CONNECTION
 from quiesce.util.reply import Reply
 
-FUTURE = "concurrent.futures.Future"  # names the job, and the step, of a future that a run awaits
 # These begin the names of the steps that are calls of checkpointed objects.
 PICKLED_OBJECT, ATTACHED_OBJECT = "checkpointed/", "attached/"
 NEW_IDS = "x-quiesce-new-ids", "yes"  # marks such a call that has drawn an id or a secret
@@ -34,7 +33,7 @@ UNTRAINED_CALL = "episode.call"  # names the step that has the reply to an episo
 
 
 def is_user_step(entry: Entry) -> bool:
-    return entry.server == STEP and entry.route not in (FUTURE, UNTRAINED_CALL) and not entry.unused
+    return entry.server == STEP and entry.route != UNTRAINED_CALL and not entry.unused
 
 
 def is_model_call(entry: Entry) -> bool:
@@ -43,10 +42,7 @@ def is_model_call(entry: Entry) -> bool:
 
 def has_tool_results(journal: Record) -> bool:
     """Return whether a replay would give the agent recorded results of tools or steps."""
-    return any(
-        not (is_model_call(entry) or entry.unused or entry.route == FUTURE)
-        for entry in journal.entries
-    )
+    return any(not (is_model_call(entry) or entry.unused) for entry in journal.entries)
 
 
 def can_rerun_objects(record: Record) -> bool:
@@ -196,12 +192,13 @@ class SavedCalls:
         turns = (entry for entry in itertools.chain(*self._left.values()) if entry.committed)
         return min(turns, key=lambda turn: turn.number, default=None)
 
-    def take(self, server: str, method: str, route: str, digest: str, inputs: str) -> int | None:
+    def take(self, kind: tuple[str, str, str, str], inputs: str, sender: int) -> int | None:
         """Return the number of the saved call that this one repeats, or None if it is new.
 
         Raises:
             ReplayMismatch: The call differs, and the run cannot continue from here.
         """
+        server, method, route, digest = kind
         series = self._series_of(server, route)
         left = self._left.get(series, [])
         is_session = server in self._sessions
@@ -211,6 +208,7 @@ class SavedCalls:
             for entry in candidates
             if entry.is_kind(server, method, route, digest) and entry.inputs in ("", inputs)
         ]
+        equal.sort(key=lambda entry: entry.sender != sender)
         if entry := next((e for e in equal if _is_usable(e, is_session=is_session)), None):
             left.remove(entry)
             self._has_skipped_step |= is_user_step(entry) and entry.outcome is not None

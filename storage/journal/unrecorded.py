@@ -24,14 +24,9 @@ WRITE: Final = "write"  # It creates, changes or removes any other, outside its 
 # A step uses a connection. That matters only if a crash interrupts such a step.
 STEP_CONNECTION: Final = "step_connection"
 STEP_CHANGE: Final = "step_change"  # A step may have changed what it was given.
-MEETING: Final = "meeting"  # It meets other rollouts in memory.
-_ONLY_DOUBTS = STEP_CONNECTION, MEETING
+_HARMLESS = STEP_CONNECTION, "meeting"  # Release 0.4.0 noted where rollouts met in memory.
 # A step or tool works on its temporary files, which are lost, or a step's outcome is not saved.
 STEP_FILES: Final = "step_files"
-STEP_FILES_ADVICE = (
-    "Its steps run again too, because temporary files are not saved. To avoid that, create and "
-    "use the files within one step."
-)
 
 
 class Unrecorded(NamedTuple):
@@ -65,7 +60,7 @@ def rerun_reason(actions: Iterable[Unrecorded]) -> str | None:
 
     A replay repeats ids and times, so it would find whatever the saved run had named after them.
     """
-    return next((each.what for each in actions if each.kind not in (WRITE, *_ONLY_DOUBTS)), None)
+    return next((each.what for each in actions if each.kind not in (WRITE, *_HARMLESS)), None)
 
 
 def possible_rerun_reason(actions: Sequence[Unrecorded]) -> str | None:
@@ -76,5 +71,5 @@ def possible_rerun_reason(actions: Sequence[Unrecorded]) -> str | None:
 
 def side_effect(actions: Iterable[Unrecorded]) -> str | None:
     """Return the first action whose effect may outlive a crash and then be repeated, if any."""
-    in_memory = EVENT, STEP_CHANGE, *_ONLY_DOUBTS
+    in_memory = EVENT, STEP_CHANGE, *_HARMLESS
     return next((each.what for each in actions if each.kind not in in_memory), None)

@@ -29,6 +29,7 @@ from quiesce.storage.journal.values import without_pickle
 from quiesce.util.reply import Reply
 
 DELAYED = "DelayedByOutage"  # the failure of a call that its loop abandoned during its retries
+_FUTURE_STEP = "concurrent.futures.Future"  # had the digest of a result that the loop awaited
 _EPISODE_STEP = "episode.event"  # under which release 0.2.0 recorded all that an episode did
 # Matches the last output frames of a command that left processes running. The save points of
 # the first builds did not wait for such processes to end.
@@ -49,6 +50,14 @@ def with_episode_calls(record: Record, actions: tuple[Unrecorded, ...]) -> Recor
     if record.unrecorded or not any(map(_is_episode_step, record.entries)):
         return record
     return evolve(record, entries=tuple(map(_as_call, record.entries)), unrecorded=actions)
+
+
+def without_futures(record: Record) -> Record:
+    """Return the journal with the results of awaited futures unused, since no run checks those."""
+    if all(entry.route != _FUTURE_STEP for entry in record.entries):
+        return record
+    entries = (as_unused(it) if it.route == _FUTURE_STEP else it for it in record.entries)
+    return evolve(record, entries=tuple(entries))
 
 
 def _is_episode_step(entry: Entry) -> bool:

@@ -104,7 +104,6 @@ def check_loop(
             depends_on_time,
             limit_s=limit_s,
             model_url=url,
-            keep_replies=needs_job,
         )
         report = check.run()
         is_lenient = takes_http and check.needs_new_ids and not strict

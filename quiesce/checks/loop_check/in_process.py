@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import secrets
 import tempfile
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
+from time import monotonic, sleep  # the real ones: patches leave this package alone
 from typing import Any, Self
 
 import httpx
@@ -35,11 +37,9 @@ from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.participants.histories.history import History
+from quiesce.replay.context import CURRENT, THIS_THREAD
 from quiesce.replay.event_loop import RunAwareMixin
-from quiesce.replay.run_clock import RunClock, Timer
-from quiesce.replay.scheduler import PendingEvent, Scheduler
-from quiesce.replay.thread_clock import Source
-from quiesce.replay.thread_jobs import ThreadJob
+from quiesce.replay.run_clock import RunClock
 from quiesce.replay.work_time import EPSILON_S, HoldTimes
 from quiesce.servers.agent.calls import UntimedWork
 from quiesce.servers.agent.runs import LoopRun
@@ -47,15 +47,15 @@ from quiesce.servers.agent.server import AgentServerCore, AgentSettings
 from quiesce.servers.agent.transport import JournalTransport
 from quiesce.servers.runs.options import Loop
 from quiesce.servers.runs.service_router import ServiceRouter
-from quiesce.storage.journal.journal import JOB_EVENT, STEP, Beginning, Entry, Failure, Record
+from quiesce.storage.journal.journal import STEP, Beginning, Entry, Failure, Record
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.unrecorded import rerun_reason
 from quiesce.util.reply import Reply
 
 BEGINNING = Beginning(seed="5eed" * 17, at_us=1_000_000, wall_us=1_700_000_000_000_000)
-STEP_US = 1000  # how far the clock advances with each event, unless a timer needs more
 # How long to wait for a silent thread, which may itself be waiting for another event.
 PATIENCE_S = 0.5
+POLL_S = 0.001
 
 
 # -- tracing calls and their effects ---------------------------------------------------------------
@@ -184,16 +184,11 @@ def _format_outcome(outcome: Reply | Failure) -> str:
 
 
 # -- a deterministic event loop --------------------------------------------------------------------
-# Every run starts at the same time with the same random seed, and its clock advances in the same
-# steps.
+# Every run starts with the same random seed, and gets its replies in the same order.
 
 
 class DeterministicClock(RunClock):
-    """A clock that advances by fixed steps, or to the deadline of a timer that fires.
-
-    Timers still wait for their delay in real time. Replies are delivered in the order of their
-    arrival, because the measured times of instant calls differ from run to run.
-    """
+    """Delivers replies in the order of their arrival, as the times of instant calls vary."""
 
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
         super().__init__(loop, begin, holds)
@@ -205,60 +200,36 @@ class DeterministicClock(RunClock):
         return all(
             self._arrivals.get(other, place) >= place
             for other, call in self.calls.items()
-            if call.at_s <= self._next_deadline_s() + EPSILON_S
+            if call.at_s <= self.next_deadline_s() + EPSILON_S
         )
 
-    def elapsed_us(self) -> int:
-        """Return the time of the run's beginning, so that only events advance its clocks."""
-        return BEGINNING.at_us
 
-    @property
-    def source(self) -> Source:
-        return lambda: 0
-
-    def shown_ns(self) -> int:
-        return 0
-
-    def stamp(self, timer: Timer | None) -> tuple[int, int, int]:
-        """Return times one fixed step after the last event, or the timer's deadline if later."""
-        at_us = self.main.last_ns // 1000 + STEP_US
-        if timer is not None:
-            at_us = max(at_us, int(timer.when() * 1e6))
-        return at_us, BEGINNING.wall_us + at_us, 0
+def _wait_for_earlier_threads() -> None:
+    job = THIS_THREAD.job
+    run = CURRENT.get()
+    end_s = monotonic() + PATIENCE_S
+    while job and run and monotonic() < end_s:
+        if all(other.name >= job.name for other in run.jobs.working_jobs()):
+            return
+        sleep(POLL_S)
 
 
 class DeterministicMixin(RunAwareMixin):
-    """Delivers the events of a run's threads in a fixed order, before all other events.
+    """Lets the threads of a run make their calls in the order of their names.
 
     Otherwise their order would depend on which thread is faster, and differ between runs.
     """
 
-    _awaited_job: ThreadJob | None = None
-    _wait_until_s = 0.0
-
-    def choose_event(
-        self, pending: Sequence[PendingEvent], scheduler: Scheduler
-    ) -> PendingEvent | None:
-        """Choose the event to deliver, or return None to wait briefly for a working thread."""
-        at_work = sorted(scheduler.jobs.working_jobs(), key=lambda job: job.name)
-        if not at_work:
-            return pending[0]
-        by_key = {event.key: event for event in reversed(pending)}
-        job, now_s = at_work[0], self.real_time()
-        if (JOB_EVENT, job.number) in by_key:
-            self._awaited_job = None
-            return by_key[JOB_EVENT, job.number]
-        if self._awaited_job is not job:
-            self._awaited_job, self._wait_until_s = job, now_s + PATIENCE_S
-            self.real_call_at(self._wait_until_s, scheduler.mark_active)
-        return pending[0] if now_s >= self._wait_until_s else None
+    def call_soon_threadsafe(self, callback: Any, *args: Any, **options: Any) -> Any:  # type: ignore[override]
+        if not self.is_this_thread():
+            _wait_for_earlier_threads()
+        return super().call_soon_threadsafe(callback, *args, **options)
 
     def beginning(self) -> Beginning:
         """Return the fixed seed and clock values with which every run starts."""
         return BEGINNING
 
     def run_clock(self, begin: Beginning, holds: HoldTimes) -> RunClock:
-        """Create a clock for a run that advances in fixed steps."""
         return DeterministicClock(self, begin, holds)
 
 
@@ -292,7 +263,6 @@ class ServerSet(SingleRolloutTrainer):
             check.resources,
             kind=ObservedAgent,
             model_url=check.model_url,
-            keep_replies=check.keep_replies,
         )
         assert isinstance(made.agent, ObservedAgent)
         self.agent, self.trace, self.effects = made.agent, made.agent.trace, made.agent.effects
@@ -356,7 +326,6 @@ class LoopCheck(TaskTrial[RunTrace]):
     limit_s: float = field(default=60.0, kw_only=True)
     event_loop: Callable[[], asyncio.AbstractEventLoop] = field(default=DeterministicLoop)
     model_url: str | None = field(default=None, kw_only=True, repr=False)
-    keep_replies: bool = field(default=False, kw_only=True)
     # Judge as release 0.2.0 did, in which a loop was replayed or else started over.
     ignores_effects: bool = field(default=False, kw_only=True)
     # With the same uuids, a run would find the files that an earlier one has named after them.
@@ -485,9 +454,19 @@ def _without_interrupted_steps(
 
 
 def _replay_mismatch(trace: Trace, restored: RunTrace) -> str:
-    """Describe the first replayed event that differs from the trace before the save, if any."""
-    found = first_difference(trace, restored.trace[: len(trace)])
+    """Describe the first event from before the save that the restored run lacks, if any."""
+    found = first_difference(trace, _in_order_of(trace, restored.trace)[: len(trace)])
     return "" if found is None else f"replayed, event {found[0] + 1} is {found[2]}, not {found[1]}"
+
+
+def _in_order_of[T](expected: Sequence[T], actual: Sequence[T]) -> list[T]:
+    """Reorder `actual` as far as it has the same items, because threads may overtake each other."""
+    left = list(actual)
+    ordered = []
+    for item in itertools.takewhile(left.__contains__, expected):
+        ordered.append(item)
+        left.remove(item)
+    return ordered + left
 
 
 def _duplicate_effect(effects: Sequence[TracedCall], calls: Sequence[TracedCall]) -> str:
@@ -504,7 +483,7 @@ def _first_different_call(
     kind: str, before: Sequence[TracedCall], after: Sequence[TracedCall]
 ) -> str:
     """Describe the first call that differs between the two lists, or return ""."""
-    found = first_difference(before, after)
+    found = first_difference(before, _in_order_of(before, after))
     if found is None:
         return ""
     at, expected, made = found

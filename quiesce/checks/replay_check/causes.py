@@ -14,7 +14,7 @@ from quiesce.checks.replay_check.verdict import (
     Act,
 )
 from quiesce.participants.histories.history import History
-from quiesce.storage.journal.journal import JOB_EVENT, REPLY, STEP, TIMER, Entry
+from quiesce.storage.journal.journal import GIVEN_UP, STEP, Entry
 from quiesce.storage.journal.request_bodies import requests_of
 from quiesce.storage.journal.url_keys import masked_error, masked_result
 
@@ -26,7 +26,7 @@ HASH_SEED = (
 BLANKED = "Journals blank credentials such as api_key and omit binary data. Send keys in headers."
 TIMERS = "A sleep, a timeout or a task that was added or removed changes what a loop waits for."
 RENAMED = "A journal identifies a step by its module and name, so neither may change."
-_EVENT_NAMES = {REPLY: "a reply", TIMER: "a timer", JOB_EVENT: "a thread"}
+_EVENT_NAMES = {GIVEN_UP: "a time limit"}
 _ID = re.compile(r"(?<=/)(?!v\d+(/|$))[^/]*\d[^/]*")
 
 
@@ -53,7 +53,7 @@ def explain_stop(history: History, stop: Stop) -> Explanation:
         cause = f"ends early, before {_mask_ids(then.what)}"
         return Explanation(cause=cause, detail=stop.detail, then=then, now=ACT_RETURNS)
     if stop.awaited is not None and stop.awaited.issued == stop.matched_calls:
-        event = _EVENT_NAMES.get(stop.awaited.kind, "another task")
+        event = _EVENT_NAMES.get(stop.awaited.kind, "a reply")
         then, cause = Act(f"waits for {event}"), f"does not wait for {event} as it did"
     else:
         cause = f"waits where the saved run continued with {_mask_ids(then.what)}"
@@ -93,7 +93,7 @@ def _explain_call(
     """
     was, new = _mask_ids(then.what), _mask_ids(now.what)
     if stop.awaited is not None and stop.matched_calls >= stop.awaited.issued:
-        event = _EVENT_NAMES.get(stop.awaited.kind, "another task")
+        event = _EVENT_NAMES.get(stop.awaited.kind, "a reply")
         if left and left[0].is_kind(*call.kind):
             return Explanation(cause=f"{new} without waiting for {event}", hint=TIMERS)
         return Explanation(cause=f"an extra call: {new}, while the saved run waited for {event}")

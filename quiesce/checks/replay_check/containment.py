@@ -43,10 +43,10 @@ class DryScheduler(Scheduler):
     on_overdue: Callable[[str], None]
     overdue, superseded = False, True
 
-    def note_unrecorded(self, kind: UnrecordedKind, what: str, advice: str = "") -> None:
+    def note_unrecorded(self, kind: UnrecordedKind, what: str) -> None:
         """Let the loop write files and run blocking commands, as it does in a restore."""
 
-    def mark_unreplayable(self, what: str, advice: str = "", kind: str = "") -> None:  # noqa: ARG002
+    def note_own_io(self, what: str, kind: str = "") -> None:  # noqa: ARG002
         """Report an action that cannot be replayed, and stop the loop before it takes effect."""
         self.on_unrepeatable(what)
         if CURRENT.get() is self:
@@ -64,9 +64,11 @@ class DryJobs(ThreadJobs):
         super().__init__(run)
         self._saved_names, self.in_threads = names, set[Callable[..., Any]]()
 
-    def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
+    def start(
+        self, submit: Callable[[Any], Any], work: Callable[[], Any], *, is_inline: bool
+    ) -> Any:
         """Submit work to a thread, listing it in `in_threads` while it executes."""
-        return super().start(lambda job: submit(self._tracked(job)), work)
+        return super().start(lambda job: submit(self._tracked(job)), work, is_inline=is_inline)
 
     def adopt(self, work: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a thread's target function, so that it is listed in `in_threads` while it runs."""
@@ -90,14 +92,10 @@ class DryJobs(ThreadJobs):
         return super()._new(self._saved_names.of(function), parent)
 
 
-def install(*, sources: bool) -> None:
-    """Patch HTTP clients and `time.sleep` for an offline replay. Calling it again is harmless.
-
-    If `sources` is true, also patch the sources of nondeterminism: clocks and random numbers.
-    """
+def install() -> None:
+    """Patch HTTP clients, clocks and `time.sleep` for an offline replay. Safe to repeat."""
     http_clients.install()
-    if sources:
-        clocks.install()
+    clocks.install()
     replace((time, "sleep", _shortened_sleep))
 
 

@@ -44,7 +44,6 @@ from quiesce.servers.runs.service_router import ServiceRouter
 from quiesce.storage.journal.credentials import recorded_body, recorded_route
 from quiesce.storage.journal.journal import (
     STEP,
-    TIMER,
     Entry,
     Event,
     Failure,
@@ -75,7 +74,7 @@ class Stop:
     Attributes:
         matched_calls: How many calls matched the journal.
         unmatched_call: The call that did not match, if any.
-        awaited: The next event that the saved run received.
+        awaited: The next event of a call that the saved run had.
         ended: Whether the loop had already ended.
     """
 
@@ -132,7 +131,7 @@ class ReplayRun(LoopRun):
             outcome, detail, where,
             matched_calls=min(journal.issued, len(self.history.journal.entries)),
             unmatched_call=self.describe_call() if self.describe_call else None,
-            awaited=journal.next_event(),
+            awaited=replay.awaited if (replay := self.scheduler.replay) else None,
             ended=work is not None and work.done(),
         )  # fmt: skip
         return True
@@ -154,10 +153,9 @@ class ReplayRun(LoopRun):
     def _skip_to_next_timer(self) -> None:
         """Advance the run's clock to its earliest timer, and fire that without waiting."""
         clock = self.scheduler.clock
-        timer = min(clock.timers.values(), key=lambda timer: timer.when())
         clock.stop()
-        clock.reset(max(clock.read_s(), timer.when()))
-        self.scheduler.enqueue(TIMER, timer.number, timer.fire, timer.cancelled)
+        clock.reset(max(clock.read_s(), clock.next_deadline_s()))
+        clock.release_next_timer()
 
 
 class NoCalls(OutgoingCalls):
@@ -266,7 +264,6 @@ class ReplayServer(AgentServerCore):
             root=".",
             token=None,
             policy=agent.policy,
-            sources=agent.sources,
             app=agent.app,
             inner=nowhere,
             max_turns=history.journal.max_turns,
@@ -309,10 +306,8 @@ class ReplayServer(AgentServerCore):
         self, request: wire.RunRequest, plan: ResumePlan, _: SavedRun | None = None
     ) -> LoopRun:
         """Create the run that replays the history, with sleeps shortened."""
-        install(sources=self._settings.sources)
-        self._run = ReplayRun(
-            request, plan, self.gate, self._rollouts.mark_dirty, sources=self._settings.sources
-        )
+        install()
+        self._run = ReplayRun(request, plan, self.gate, self._rollouts.mark_dirty)
         self._run.scheduler.catch_up.keep_date()
         self._run.set_history(self._history)
         return self._run

@@ -578,7 +578,6 @@ class _Agent:
             from quiesce.servers.agent.server import AgentServerCore, AgentSettings
             from quiesce.servers.hold.codec_stalls import MAX_STALL_S
 
-            common.setdefault("keep_replies", True)
             common.setdefault("allow_uncaptured", not self.needs_tokens)
             max_blocked_s: dict[str, float] = {}
             if context.supervision is not None and self.timeout_s is not None:

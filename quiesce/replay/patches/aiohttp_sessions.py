@@ -23,8 +23,7 @@ from aiohttp.connector import Connection
 
 from quiesce.replay import callers, other_hosts
 from quiesce.replay.context import GUARD, calling_run
-from quiesce.replay.event_loop import YIELD_EVERY_BYTES, let_others_run
-from quiesce.replay.event_stream import EventStream, stream_of
+from quiesce.replay.event_stream import YIELD_EVERY_BYTES, EventStream, stream_of
 from quiesce.replay.patches.aiohttp_sender import AiohttpSender
 from quiesce.replay.patches.http_bytes import serialize_response
 from quiesce.replay.patches.replacing import (
@@ -62,7 +61,7 @@ def _connect(real: Any) -> Any:
                     request.extensions[other_hosts.SENDER] = AiohttpSender(
                         self, req, request.content, timeout, asyncio.get_running_loop()
                     )
-                with callers.acting_for(run, url):
+                with callers.acting_for(run):
                     response = await run.transport.handle_async_request(request)
                 protocol = _Protocol(stream_of(response))
                 return _PreloadedConnection(self, req, protocol, serialize_response(response))
@@ -156,7 +155,7 @@ class _YieldingReader(StreamReader):
         begin = self.total_bytes - self._size
         data = await reading
         if begin // YIELD_EVERY_BYTES != (self.total_bytes - self._size) // YIELD_EVERY_BYTES:
-            await let_others_run()
+            await asyncio.sleep(0)
         return data
 
     async def read(self, n: int = -1) -> bytes:

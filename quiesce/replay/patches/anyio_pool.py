@@ -1,7 +1,6 @@
-"""Makes the end of an anyio thread one event of its run, from anyio 4.17 on.
+"""Lets a cancelled or overdue run stop waiting for an anyio thread, from anyio 4.17 on.
 
-Before, a task awaited the thread's future, whose completion woke it. Now it waits through
-callbacks, reads whether the future is done, and keeps waiting when it is cancelled.
+Such a task waits through callbacks, and keeps waiting when it is cancelled.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import importlib
-from contextvars import Context, copy_context
 from typing import Any
 
 from quiesce.replay.context import CURRENT, SCOPE
@@ -36,15 +34,13 @@ def _submit(real: Any) -> Any:
 
 
 class _Result(asyncio.Future[Any]):
-    """Gets the outcome of a thread's future when the run receives it."""
+    """Gets the outcome of a thread's future unless the run ends first."""
 
     def __init__(self, run: Any, inner: asyncio.Future[Any]) -> None:
         super().__init__()
         self._run = run
         self._watch = getattr(SCOPE.get(), "watch", None)
-        handle = asyncio.Handle(self._copy, (inner,), run.loop, copy_context())
-        task = asyncio.current_task()
-        inner.add_done_callback(lambda _: run.wake_up(task, handle), context=Context())
+        inner.add_done_callback(self._copy)
 
     def remove_done_callback(self, callback: Any, /) -> int:
         """End a wait. Once the run is cancelled or overdue, anyio may begin no other."""

@@ -104,7 +104,7 @@ class _Transport(asyncio.Transport):
         self._receive(call.feed(first))
         while not call.is_complete:
             self._receive(call.feed(await self._written.get()))
-        with callers.acting_for(call.run, call.url):
+        with callers.acting_for(call.run):
             response = await call.run.transport.handle_async_request(call.request(None))
         self._stream = stream_of(response)
         if (reader := self._reader()) is not None:

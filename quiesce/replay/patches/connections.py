@@ -22,9 +22,9 @@ from quiesce.replay.context import CURRENT, STEP_CALL, TOOL_WORK
 from quiesce.replay.patches import http_bytes
 from quiesce.replay.patches.attribution import acting_run, is_housekeeping, watched_session
 from quiesce.replay.patches.late_imports import PatchingFinder
-from quiesce.replay.patches.replacing import SET_UP_OR_DECLARE, host_and_port, replace
+from quiesce.replay.patches.replacing import host_and_port, replace
 from quiesce.replay.patches.table import NATIVE_CLIENTS
-from quiesce.storage.journal.unrecorded import CONNECTION
+from quiesce.storage.journal.unrecorded import CONNECTION, EVENT
 
 _MARK = "notes_connections"
 _NETWORKS = (socket.AF_INET, socket.AF_INET6)
@@ -133,10 +133,10 @@ def _native(library: str, real: Any) -> Any:
         if _user() is not None:
             note_connection(f"a server through {library}")
         elif STEP_CALL.get() is None and (run := acting_run()) is not None:
-            is_known = run.unrepeatable and run.has_noted(CONNECTION)
+            is_known = run.has_noted(EVENT) and run.has_noted(CONNECTION)
             if not (is_known or is_housekeeping()):
                 what = f"uses a connection of its own through {library}"
-                run.mark_unreplayable(what, SET_UP_OR_DECLARE, CONNECTION)
+                run.note_own_io(what)
         return real(self, *args, **kwargs)
 
     setattr(method, _MARK, True)

@@ -84,11 +84,11 @@ class _HelperTransport:
     transport: _RunTransport
 
     async def handle_async_request(self, request: Any) -> Any:
-        with callers.acting_for(self.transport.scheduler, _to_httpx_url(request.url)):
+        with callers.acting_for(self.transport.scheduler):
             return await self.transport.handle_async_request(request)
 
     def handle_request(self, request: Any) -> Any:
-        with callers.acting_for(self.transport.scheduler, _to_httpx_url(request.url)):
+        with callers.acting_for(self.transport.scheduler):
             return self.transport.handle_request(request)
 
 

@@ -12,8 +12,6 @@ import types
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from quiesce.storage.journal.unrecorded import CONNECTION
-
 if TYPE_CHECKING:
     from quiesce.replay.scheduler import Scheduler
 
@@ -21,13 +19,6 @@ Wrap = Callable[[Any], Any]  # takes the real function and returns its replaceme
 _UNPATCHED_PACKAGES = (sys.stdlib_module_names - {"__main__"}) | {__name__.partition(".")[0]}
 _identity = object.__hash__  # Like `id`, which is slow in a worker because it calls the audit hook.
 _DEFAULT_PORTS = {"http": 80, "ws": 80, "https": 443, "wss": 443}
-SET_UP_OR_DECLARE = (
-    "Have each rollout set up the state that it uses there. A call that changes nothing can be a "
-    "`quiesce.gym.step(repeatable=True)`."
-)
-USE_A_KNOWN_ADDRESS = (
-    f"If that is the model or a tool, use the address that the job was given. {SET_UP_OR_DECLARE}"
-)
 
 
 class _Builtin(staticmethod):  # type: ignore[type-arg]
@@ -91,20 +82,14 @@ def host_and_port(host: str, port: int | None) -> str:
 
 
 def report_unknown_address(run: Scheduler, scheme: str, host: str, port: int | None) -> None:
-    """Mark the run as unreplayable because it called an address that is not a configured server.
+    """Note that the run has called an address that is not a configured server.
 
-    The warning names only the host and port, because the rest of a URL may hold a key or a prompt.
+    The note names only the host and port, because the rest of a URL may hold a key or a prompt.
     """
     address = host_and_port(host, port or _DEFAULT_PORTS.get(scheme))
-    run.mark_unreplayable(
-        f"calls {address}, which is not a server of this job", USE_A_KNOWN_ADDRESS, CONNECTION
-    )
+    run.note_own_io(f"calls {address}, which is not a server of this job")
 
 
 def report_websocket(run: Scheduler, host: str, port: int | None) -> None:
-    """Mark the run as unreplayable because it opens a WebSocket that is not recorded."""
-    run.mark_unreplayable(
-        f"opens a WebSocket to {host_and_port(host, port)} that cannot be recorded",
-        'Connect with the asyncio client of `websockets`, to a tool whose mode is "replay".',
-        CONNECTION,
-    )
+    """Note that the run opens a WebSocket that is not recorded."""
+    run.note_own_io(f"opens a WebSocket to {host_and_port(host, port)} that cannot be recorded")

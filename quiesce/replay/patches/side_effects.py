@@ -32,33 +32,18 @@ from quiesce.replay.patches.attribution import (
     watched_session,
 )
 from quiesce.replay.patches.connections import note_connection
-from quiesce.replay.patches.replacing import SET_UP_OR_DECLARE, replace
+from quiesce.replay.patches.replacing import replace
 from quiesce.replay.temporary_files import note_shared
 from quiesce.storage.journal.unrecorded import (
     CONNECTION,
     NEW_PATH,
     PROCESS,
     STEP_FILES,
-    STEP_FILES_ADVICE,
     WRITE,
     UnrecordedKind,
 )
 from quiesce.util import portable
 
-_FILES_ADVICE = (
-    "Work in a folder from `tempfile.mkdtemp()`, reset the folder when the agent starts, or use a "
-    "`TerminalAgent`."
-)
-_PROCESS_ADVICE = (
-    f"{_FILES_ADVICE} Make a command a `quiesce.gym.step` only if it leaves nothing behind."
-)
-_ADVICE: dict[UnrecordedKind, str] = {
-    PROCESS: _PROCESS_ADVICE,
-    NEW_PATH: _FILES_ADVICE,
-    WRITE: _FILES_ADVICE,
-    CONNECTION: SET_UP_OR_DECLARE,
-    STEP_FILES: STEP_FILES_ADVICE,
-}
 # It is for the whole process, because the steps of all rollouts may share a connection.
 STEP_HAS_CONNECTED = threading.Event()
 MAX_STATEMENT_CHARS = 1000  # that are searched for an id
@@ -126,7 +111,7 @@ def _note(run: Any, kind: UnrecordedKind, what: str) -> None:
     # `tempfile` probes folders, and finalizers run in whichever run is executing. A pool's
     # workers belong to no run, so the work that is submitted to them counts instead.
     if not is_housekeeping("tempfile", "weakref", "concurrent.futures.process"):
-        run.note_unrecorded(kind, what.encode(errors="replace").decode(), _ADVICE[kind])
+        run.note_unrecorded(kind, what.encode(errors="replace").decode())
 
 
 # -- processes and sockets -------------------------------------------------------------------------
@@ -152,7 +137,6 @@ def _on_pool(run: Any, pool: Any, /, *_: Any, **__: Any) -> None:
 
 
 def _on_submit(run: Any, pool: Any, /, *_: Any, **__: Any) -> None:
-    # The journal checks a result that the loop awaits.
     if run is not watched_session() and not run.loop.is_this_thread():
         _on_pool(run, pool)
 
@@ -266,7 +250,7 @@ def _on_temporary(run: Any, path: Any) -> None:
         if (environment_call() or not is_in_step()) and not os.path.lexists(path):
             run.temporary_files.add(path)
     elif is_in_step() and environment_call() is None:
-        run.note_unrecorded(STEP_FILES, "adds temporary files in a step", _ADVICE[STEP_FILES])
+        run.note_unrecorded(STEP_FILES, "adds temporary files in a step")
 
 
 # -- databases, whose libraries open their files themselves ----------------------------------------

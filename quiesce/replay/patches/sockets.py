@@ -34,17 +34,12 @@ from quiesce.replay.patches import http_bytes
 from quiesce.replay.patches.http_bytes import RequestReader
 from quiesce.replay.patches.httpx_clients import transport_of
 from quiesce.replay.patches.late_imports import PatchingFinder
-from quiesce.replay.patches.replacing import SET_UP_OR_DECLARE, host_and_port, replace
-from quiesce.storage.journal.unrecorded import CONNECTION
+from quiesce.replay.patches.replacing import host_and_port, replace
 
 # not AF_UNIX, which the event loop uses to wake itself
 _NETWORKS = (socket.AF_INET, socket.AF_INET6)
 _HTTP_CLIENTS = ("http.client", "urllib3.connection")
 _REQUEST = ContextVar[tuple[Any, Any]]("quiesce_url_and_body", default=("", None))
-_ADVICE = (
-    "Only HTTP calls to models and the job's tools are recorded, and WebSockets that the asyncio "
-    f"client of `websockets` opens to those. {SET_UP_OR_DECLARE}"
-)
 
 
 @define
@@ -336,7 +331,7 @@ def _note_use(connection: socket.socket, address: Any) -> None:
     scheduler = CURRENT.get()
     if scheduler is not None and connection.family in _NETWORKS:
         peer = _peer(connection, address)
-        scheduler.mark_unreplayable(f"uses a connection of its own to {peer}", _ADVICE, CONNECTION)
+        scheduler.note_own_io(f"uses a connection of its own to {peer}")
 
 
 def _peer(connection: socket.socket, address: Any) -> str:

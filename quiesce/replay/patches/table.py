@@ -1,7 +1,7 @@
 """Lists every function of another package that a job's workers and tools replace, and why.
 
 A test compares this table with what it finds in real processes. Before you add to it, prefer to
-lose restorability, or to mark a row. httpx2 gets the patches of httpx.
+let a rollout start over. httpx2 gets the patches of httpx.
 
 Besides these, a worker adds an audit hook, two callbacks of the garbage collector, import hooks for
 NumPy, aiohttp, urllib3 and native clients, and `RunAwareMixin` to its event loop. asyncio and
@@ -125,33 +125,17 @@ PATCHES = (
             "threading.Thread": "start",
             "concurrent.futures.ThreadPoolExecutor": "submit",
             "anyio.to_thread": "run_sync",
-            "asyncio": "wrap_future",
-            "asyncio.futures": "wrap_future",
             "multiprocessing.pool.Pool": "apply_async _guarded_task_generation",
             "subprocess.Popen": "__init__",
         },
     ),
     PatchGroup(
-        "The end of an anyio thread is one event, which a replay repeats.",
+        "A cancelled rollout stops waiting for an anyio thread.",
         {"anyio._backends._asyncio.WorkerThreadPool": "submit"},
         condition="The agent uses a thread of anyio 4.17 or later.",
     ),
     PatchGroup(
-        "Work and results that pass between rollouts, or that nobody takes, are noticed.",
-        {
-            "queue.Queue": "_put _get",
-            "queue.PriorityQueue": "_put _get",
-            "queue.SimpleQueue": "put put_nowait get get_nowait",
-            "asyncio.Queue": "put_nowait get_nowait",
-            "concurrent.futures.Future": "__init__ set_result result",
-            "threading.Event": "__init__ set",
-            "threading.Semaphore": "__init__",
-            "asyncio.Semaphore": "__init__",
-            "threading.Thread": "is_alive",
-        },
-    ),
-    PatchGroup(
-        "A thread's wait shows how it has ended, and does not hang the event loop.",
+        "A thread's wait is not taken for work, and does not hang the event loop.",
         {"threading": "_allocate_lock", "threading.Thread": "join"},
     ),
     PatchGroup(
@@ -167,7 +151,7 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "A sleep may be a deadline, and an alarm interrupts it.",
+        "A sleep may be a poll for another rollout, and an alarm interrupts it.",
         {"time": "sleep"},
     ),
     PatchGroup(
@@ -200,7 +184,7 @@ PATCHES = (
         {"os": "killpg"},
     ),
     PatchGroup(
-        "Callbacks show whose code runs, and which tasks a timer wakes.",
+        "Callbacks show whose code runs.",
         {"asyncio.Handle": "_run"},
     ),
     PatchGroup(

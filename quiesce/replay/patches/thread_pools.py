@@ -7,8 +7,7 @@ continues when the call is cancelled.
 
 from __future__ import annotations
 
-import asyncio
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any
@@ -26,29 +25,15 @@ from quiesce.replay.context import (
     STEP_OF,
     TOOL_WORK,
     calling_run,
-    current_run,
 )
 from quiesce.replay.patches import anyio_pool
-from quiesce.replay.patches.plain_threads import as_helper, subtask_of
+from quiesce.replay.patches.plain_threads import as_helper
 from quiesce.replay.patches.replacing import replace
 
 
 def install() -> None:
-    """Patch `ThreadPoolExecutor`, anyio's thread pool and `wrap_future`. Safe to repeat."""
+    """Patch `ThreadPoolExecutor` and anyio's thread pool. Safe to repeat."""
     replace((ThreadPoolExecutor, "submit", _submit), (anyio.to_thread, "run_sync", _run_sync))
-    replace((asyncio, "wrap_future", _wrap_future), (asyncio.futures, "wrap_future", _wrap_future))
-
-
-def _wrap_future(real: Any) -> Any:
-    """Wrap `asyncio.wrap_future`, through which a run also waits for a process pool."""
-
-    def wrap_future(future: Any, *, loop: Any = None) -> Any:
-        run = current_run()
-        if run is None or not (isinstance(future, Future) and run.loop.is_this_thread()):
-            return real(future, loop=loop)
-        return run.jobs.follow(future, partial(real, loop=loop), subtask_of(future))
-
-    return wrap_future
 
 
 def _submit(real: Any) -> Any:
@@ -61,11 +46,7 @@ def _submit(real: Any) -> Any:
             for variable in (STEP_CALL, STEP_GENERATORS, STEP_OF, TOOL_WORK):
                 if (value := variable.get()) is not None:
                     fn = partial(_with_value, variable, value, fn)
-        job = _as_job_of_run(fn)
-        if (subtask := subtask_of(job)) is not None:
-            subtask.needs_taker = True
-        work = real(self, in_callers_scope(job), *args, **kwargs)
-        work.quiesce_subtask = subtask
+        work = real(self, in_callers_scope(_as_job_of_run(fn)), *args, **kwargs)
         if (run := STEP_OF.get()) is not None:
             run.jobs.add_work_of_step(work)
         if (in_pools := IN_POOLS.get()) is not None:
@@ -113,5 +94,4 @@ def _as_job_of_run(work: Any) -> Any:
             CURRENT.reset(before)
             GUARD.reset(unguarded)
 
-    in_run_context.quiesce_subtask = subtask_of(job)  # type: ignore[attr-defined]
     return in_run_context

@@ -66,7 +66,7 @@ class _ThreadTimer(asyncio.TimerHandle):
         self._set_at = subtasks.now()
         self._real_due_s = self.when()
         self._delay_s: float = self.when() - self._loop.time()
-        self._began_s = run.clock.elapsed_s()
+        self._began_s = run.clock.peek_s()
         self.is_time_limit = getattr(self._callback, "__name__", "") in TIME_LIMITS
         run.thread_timers[self] = None
         self._check_in(self._delay_s)
@@ -86,7 +86,7 @@ class _ThreadTimer(asyncio.TimerHandle):
     def _run(self) -> None:
         left_s = self._real_due_s - self._loop.time()
         if self._surrounds_call and not self._owner.over:
-            left_s = self._delay_s - (self._owner.clock.elapsed_s() - self._began_s)
+            left_s = self._delay_s - (self._owner.clock.peek_s() - self._began_s)
         if left_s > 0:
             self._check_in(max(left_s, MIN_EXTENSION_S))
         else:

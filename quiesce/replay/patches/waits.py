@@ -1,7 +1,7 @@
 """Patches the waits of threads, so that alarms end them and the server outlasts them.
 
 Futures, events, queues and semaphores all wait on a lock that `threading.Condition` allocates.
-That lock also shows when a time limit expires, after which a model's reply is late.
+That lock also shows when a thread is at rest.
 """
 
 from __future__ import annotations
@@ -13,17 +13,16 @@ import subprocess
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable
 from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 
-from quiesce.replay import meetings, subtasks
+from quiesce.replay import callers
 from quiesce.replay.alarms import TICK_S, has_thread_alarm
 from quiesce.replay.blocking import scope_on_loop, serve_threads
-from quiesce.replay.context import CURRENT, STEP_OF, THIS_THREAD
+from quiesce.replay.context import CURRENT, THIS_THREAD
 from quiesce.replay.own_work import Wait, waiting
-from quiesce.replay.patches.plain_threads import note_join, subtask_of
+from quiesce.replay.patches.plain_threads import note_join
 from quiesce.replay.patches.replacing import replace
 from quiesce.replay.thread_probe import waiting_frame
 
@@ -50,47 +49,43 @@ def install_for_alarms() -> None:
 
 def _allocate_lock() -> Any:
     is_sliced = bool(has_thread_alarm() or scope_on_loop())
-    is_watched = is_sliced or THIS_THREAD.job is not None or STEP_OF.get() is not None
+    is_watched = is_sliced or THIS_THREAD.job is not None
     if is_watched and sys._getframe(1).f_code is threading.Condition.wait.__code__:
         # A thread starts without the event loop, and a pool holds a global lock meanwhile.
         caller = sys._getframe(2).f_back
         if caller is None or caller.f_code.co_qualname != "Thread.start":
-            is_permit = sys._getframe(2).f_code in subtasks.ACQUIRE_CODES
-            return _WaitersLock(is_sliced=is_sliced, is_permit=is_permit)
+            return _WaitersLock(is_sliced=is_sliced)
     return threading.Lock()
 
 
 class _WaitersLock:
-    def __init__(self, *, is_sliced: bool, is_permit: bool) -> None:
-        subtasks.note_receiver(self)
-        self._run = None if is_permit else CURRENT.get() or STEP_OF.get()
+    def __init__(self, *, is_sliced: bool) -> None:
+        self._run = CURRENT.get()
         self._is_sliced = is_sliced
         self._lock = threading.Lock()
-        self._is_released = False
         self._job = THIS_THREAD.job
-        if is_permit and (run := CURRENT.get()) is not None:
-            run.subtasks.last_permit = weakref.ref(self)
 
     def release(self) -> None:
         if self._job is not None:
             self._job.wait = None  # It may be a while until its thread gets to run.
-        subtasks.note_waking()
-        meetings.note_wake_up(self._run)
-        self._is_released = True
+        callers.note_wake_up(self._run)
         self._lock.release()
 
     def acquire(self, blocking: bool = True, timeout: float = math.inf) -> bool:
         limit_s = timeout if blocking else 0.0
-        if limit_s == math.inf and self._lock.locked():
-            subtasks.note_wait_of_step(sys._getframe(1), lambda: not self._is_released)
         with waiting(_kind_of(limit_s)):
             if self._is_sliced:
                 is_acquired = _wait(self._lock.acquire, limit_s)
             else:
                 is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
         if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
-            subtasks.note_timeout()
+            _note_expiry(is_limit=True)
         return is_acquired
+
+
+def _note_expiry(*, is_limit: bool) -> None:
+    if (run := CURRENT.get()) is not None:
+        run.note_wait_expired(is_limit=is_limit)
 
 
 def _kind_of(limit_s: float) -> Wait:
@@ -101,17 +96,15 @@ def _join(real: Any) -> Any:
     def join(self: threading.Thread, timeout: float | None = None) -> None:
         def attempt(timeout: float | None) -> bool:
             real(self, timeout)
-            return not self.is_alive()  # This also notes how the wait has ended.
+            return not self.is_alive()
 
         note_join(self)
         limit_s = math.inf if timeout is None else timeout
         with waiting(_kind_of(limit_s)):
-            is_sliced = has_thread_alarm() or scope_on_loop()
-            has_ended = _wait(attempt, limit_s) if is_sliced else attempt(timeout)
-        if not has_ended:
-            subtasks.note_timeout()
-            if (subtask := subtask_of(self)) is not None:
-                subtask.is_cut_off = True
+            if has_thread_alarm() or scope_on_loop():
+                _wait(attempt, limit_s)
+            else:
+                real(self, timeout)
 
     return join
 
@@ -124,7 +117,7 @@ def _sleep(real: Any) -> Any:
             real(seconds)
         # `subprocess` polls only for its process.
         if waiting_frame(sys._getframe()).f_globals is not vars(subprocess):
-            subtasks.note_sleep()
+            _note_expiry(is_limit=False)
 
     return sleep
 

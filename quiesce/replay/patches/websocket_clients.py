@@ -33,6 +33,7 @@ from quiesce.replay.patches.replacing import host_and_port, replace, report_webs
 from quiesce.replay.scheduler import Scheduler
 from quiesce.replay.thread_jobs import run_as_job
 from quiesce.storage.journal import websocket_calls as calls
+from quiesce.storage.journal.unrecorded import EVENT
 from quiesce.storage.journal.websocket_calls import (
     Closure,
     Frame,
@@ -291,7 +292,5 @@ class RecordedWebSocket:
         self._last = msgspec.json.decode(response.content, type=SocketExchange)
         self._frames += self._last.frames
         if self._last.unprompted:
-            self._run.mark_unreplayable(
-                f"has a WebSocket to {self._url.host}, whose server sends messages unprompted",
-                "Have the server send its replies before it reads the next message.",
-            )
+            what = f"has a WebSocket to {self._url.host}, whose server sends messages unprompted"
+            self._run.note_unrecorded(EVENT, what)

@@ -37,8 +37,8 @@ from quiesce.replay.context import SCOPE
 from quiesce.replay.event_stream import EventStream, as_response
 from quiesce.replay.other_hosts import OnPiece
 from quiesce.replay.patches.thread_timers import expire_until
+from quiesce.replay.replaying import PACING_CHECK_S
 from quiesce.replay.run_clock import SHORT_S
-from quiesce.replay.scheduler import PACING_CHECK_S
 from quiesce.replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
 from quiesce.servers.agent.attached_tools import AttachedSessions
 from quiesce.servers.agent.hidden_progress import HiddenProgress
@@ -313,10 +313,9 @@ class OutgoingCalls(CallSender):
         """Start a call's work in a task of its own, which runs in `context`."""
         scheduler = self._run.scheduler
         if not entry.abandoned and (entry.outcome is None or self.is_postponed(entry)):
-            is_live = scheduler.replayed.is_set()
-            self._clock.open_call(entry.number, None if is_live else scheduler.time())
+            self._clock.open_call(entry.number)
             if entry.outcome is None and entry.times_ms:  # This run makes the call at another time.
-                self._run.journal.note_times(entry, self._clock.calls[entry.number].began_s)
+                self.note_times(entry, self._clock.calls[entry.number].began_s)
         delivery = self._run_and_deliver(entry, work, in_replay=not self._live.is_set())
         task = scheduler.loop.create_task(delivery, context=context)
         self._tasks[entry.number] = task
@@ -360,9 +359,9 @@ class OutgoingCalls(CallSender):
         took_s = (entry.times_ms[-1] - entry.times_ms[0]) / 1e3
         ended_s = self._run.journal.beginning.at_us / 1e6 + entry.times_ms[-1] / 1e3
         # The reply is neither slower nor later than it was, so no limit expires that did not.
-        end_s = min(call.began_s + took_s, ended_s)
+        end_s = min(call.began_s + took_s, ended_s - clock.shift_s)
         call.begin_try()
-        call.continue_at(min(end_s, clock.event_us / 1e6))
+        call.continue_at(min(end_s, clock.event_s))
         if isinstance(stream := self.streams.open.get(entry.number), SavedStream):
             for after_s, size in stream.pieces():
                 await self._skip_to(call, min(end_s, call.began_s + after_s))
@@ -375,7 +374,7 @@ class OutgoingCalls(CallSender):
 
     async def _skip_to(self, call: OpenCall, at_s: float) -> None:
         while not call.is_finished and call.at_s < at_s - EPSILON_S:
-            if not (wait_s := self._run.scheduler.wait_s(at_s + self._clock.ahead_us / 1e6)):
+            if not (wait_s := self._run.scheduler.wait_s(at_s + self._clock.ahead_s)):
                 break
             await asyncio.sleep(min(wait_s, PACING_CHECK_S))
         call.continue_at(at_s)
@@ -416,9 +415,7 @@ class OutgoingCalls(CallSender):
             journal.discard_turn(entry)
         if entry.number in self._stateless:
             self._note_wait_in_vain(entry)
-        stream = self.streams.open.pop(entry.number, None)
-        if entry.call is not None and not (self._run.over or (stream and stream.has_pieces)):
-            self._run.has_cut_stream |= self._clock.call(entry.number).has_sent_piece
+        self.streams.open.pop(entry.number, None)
         if not self._run.over and (call := self._clock.calls.get(entry.number)):
             self.note_times(entry, call.began_s, self._clock.peek_s())
         if not journal.entry(entry.number).abandoned:
@@ -480,8 +477,6 @@ class OutgoingCalls(CallSender):
         assert self._rebuilder is not None
         await run.scheduler.replayed.wait()
         try:
-            if run.scheduler.unrepeatable is not None:
-                raise CannotAlign(f"its loop {run.scheduler.unrepeatable}")
             for server in sorted(run.plan.stale_sessions):
                 url = self._router.url_for(server, run.rollout_id, b"/")
                 await self._rebuilder.align(server, url)
@@ -537,15 +532,15 @@ class OutgoingCalls(CallSender):
         clock = self._clock
         scheduler = self._run.scheduler
         if clock.catch_up.is_observed or not scheduler.is_at_rest:
-            at_s = clock.call(entry.number).at_s + clock.ahead_us / 1e6
+            at_s = clock.call(entry.number).at_s + clock.ahead_s
             if (wait_s := scheduler.wait_s(at_s)) > SHORT_S:
                 self._move(entry, GATE)
                 await asyncio.sleep(wait_s)
         if len(clock.calls) <= 1:
             clock.catch_up.finish()
 
-    def note_times(self, entry: Entry, began_s: float, ended_s: float) -> None:
-        self._run.journal.note_times(entry, began_s, ended_s)
+    def note_times(self, entry: Entry, *times_s: float) -> None:
+        self._run.journal.note_times(entry, *(at_s + self._clock.shift_s for at_s in times_s))
         self._run.scheduler.note_work()
 
     def _must_log_model_call(self, entry: Entry) -> bool:
@@ -594,6 +589,10 @@ class OutgoingCalls(CallSender):
         super().settle(entry, outcome, **fields)
 
     def _deliver(self, entry: Entry, outcome: OutcomeOrError) -> None:
+        saved = self._run.plan.journal
+        is_sent_again = saved and entry.number <= len(saved.entries) and entry.outcome is None
+        if is_sent_again and not self._run.over and (call := self._clock.calls.get(entry.number)):
+            self.note_times(entry, call.began_s, call.at_s)  # Its events have the old beginning.
         self._clock.close_call(entry.number, is_delivered=True)
         self._run.scheduler.enqueue_outcome(entry.number, outcome)
 

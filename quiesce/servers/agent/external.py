@@ -72,9 +72,8 @@ class ExternalEpisode:
 
     async def result(self) -> Any:
         """Play the episode, and return its result. The loop calls this."""
-        for action in ACTIONS:  # This prevents the warning, which would have no remedy.
+        for action in ACTIONS:
             self._run.journal.note_unrecorded(action)
-        self._run.mark_unreplayable(_WHAT)
         task = self._run.loop.create_task(self._play(), context=Context())
         _TASKS.add(task)
         task.add_done_callback(_TASKS.discard, context=Context())

@@ -24,7 +24,7 @@ from quiesce.util.reply import Reply
 
 
 class _PartnerScheduler(Scheduler):
-    def note_unrecorded(self, kind: UnrecordedKind, what: str, advice: str = "") -> None:  # noqa: ARG002
+    def note_unrecorded(self, kind: UnrecordedKind, what: str) -> None:
         """Unwind the agent before an effect that its journal does not show."""
         if kind != EVENT and (self.cancelled or not self.over):
             raise ThreadCancelled(what)
@@ -46,14 +46,14 @@ class PartnerRun(LoopRun):
 
         No journal shows what they did after the rollout's end, and they would do it again.
         """
-        left = {
-            task: subtask
+        root = self.scheduler.subtasks.root
+        left = [
+            task
             for task in asyncio.all_tasks()
-            if (subtask := getattr(task, "subtask", None))
-            and subtask.root is self.scheduler.subtasks.root
-            and not task.cancelling()
-        }
-        if not left or self.scheduler.shares_memory or any(it.inboxes for it in left.values()):
+            if (subtask := getattr(task, "subtask", None)) and subtask.root is root
+            if not task.cancelling()
+        ]
+        if not left or self.scheduler.has_met_peers:
             return False
         self.cancel(wire.NOT_RECORDED, "its tasks would continue after its end")
         for task in left:

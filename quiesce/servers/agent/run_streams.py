@@ -51,7 +51,6 @@ class RunStreams:
         self._calls = calls
         self._judges: dict[int, asyncio.Timeout] = {}  # what ends each call to a judge
         self._readers: tuple[EventStream, ...] = ()  # those that may be open
-        self._whole_turns: tuple[EventStream, ...] = ()  # those that may have unread text
 
     # -- the agent's side ----------------------------------------------------------------------
 
@@ -80,14 +79,6 @@ class RunStreams:
                 stream.finish(error)
 
         stream.outcome.add_done_callback(finish)
-
-    def note_whole_turn(self, reader: EventStream) -> None:
-        """Note a turn that was recorded before the agent began to read it, as in token mode."""
-        self._whole_turns = (*(it for it in self._whole_turns if it.has_unread_content), reader)
-
-    @property
-    def has_unread_turn(self) -> bool:
-        return any(it.taken_bytes and it.has_unread_content for it in self._whole_turns)
 
     async def close(self) -> None:
         """Close the streams that the agent has left open, and wait until they are recorded."""

@@ -17,7 +17,6 @@ from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants.gym.protocol import branching, wire
 from quiesce.replay import catch_up
 from quiesce.replay.blocking import is_held
-from quiesce.replay.callers import Caller
 from quiesce.replay.event_loop import make_run_aware
 from quiesce.replay.scheduler import Scheduler
 from quiesce.replay.step_marks import StepMarks
@@ -42,13 +41,10 @@ from quiesce.storage.journal.saved_calls import (
     for_rerun,
     has_live_calls,
     has_replayed_step,
-    has_tool_results,
     is_user_step,
 )
 from quiesce.storage.journal.unrecorded import (
-    CONNECTION,
     DIVERGED,
-    MEETING,
     STEP_CONNECTION,
     is_first_to_change,
     side_effect,
@@ -75,7 +71,6 @@ class LoopRun(ServerRun):
         messages: The `messages_key` of each call to any model, from the first that failed.
         has_recorded_key: Whether a key that was refused has come from a step or a session.
         unreached: By such a key, why a call failed before it could be recorded.
-        followers: Once its loop has ended, the runs that may have used its turns.
         judging: The tasks that find out whether its cancelled calls have met an outage.
         may_leave_replay: Whether a replay that differs may continue as a rerun.
         root: Where it marks the steps that use connections, unless it executes none.
@@ -96,7 +91,6 @@ class LoopRun(ServerRun):
         gate: GateView,
         mark_dirty: Callable[[str], None],
         *,
-        sources: bool = True,
         fast_restore: bool = False,
         write_ahead: WriteAhead | None = None,
         holds: HoldTimes | None = None,
@@ -118,7 +112,6 @@ class LoopRun(ServerRun):
                 self.saved_pieces.setdefault(event.number, []).append(event)
         self.has_recorded_key = False
         self.unreached: dict[int, str] = {}
-        self.followers: tuple[Caller, ...] = ()
         self.messages: dict[int, int] = {}
         if salt:
             self.saved_calls = SavedCalls(
@@ -129,7 +122,6 @@ class LoopRun(ServerRun):
             self.journal.note_resumption("ran_again")
         self._gate, self.write_ahead = gate, write_ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate
-        self.has_cut_stream = False  # whether it gave up a reply whose beginning it would have had
         self.lacked_files = False  # whether its loop ran while descriptors were used up
         self.replace: Callable[[LoopRun, str], object] | None = None
         if not self.aligned:
@@ -141,14 +133,14 @@ class LoopRun(ServerRun):
             on_active=self._mark_dirty,
             on_idle=self._on_idle,
             on_mismatch=self.diverge,
-            sources=sources,
+            on_stall=self._on_stall,
             holds=holds,
             salt=salt,
         )
         self.clock = self.scheduler.clock
         self.caught_up: asyncio.Future[None] | None = None  # Its admission waits for this.
         if plan.journal is not None:
-            self._plan_catch_up(record, is_fast=fast_restore or not sources)
+            self._plan_catch_up(record, is_fast=fast_restore)
             # A failure that the repair has made obsolete must not get a turn, or it would stand.
             # And a run that has sent a call can no longer go back.
             waits = request.after_repair or plan.go_backs_left
@@ -193,9 +185,7 @@ class LoopRun(ServerRun):
     def start_over(self, reason: str) -> bool:
         """Replace a restored run with one in real time, and return whether that was possible."""
         scheduler = self.scheduler
-        # A new run would do twice what this one has done to shared memory.
-        has_left_replay = self.saved_calls is not None and self.plan.way == "replay"
-        if scheduler.on_rerun is None or self.over or has_left_replay or scheduler.shares_memory:
+        if scheduler.on_rerun is None or self.over:
             return False
         self.journal.note_unrecorded(DIVERGED)
         Context().run(scheduler.on_rerun, reason, True)
@@ -286,7 +276,7 @@ class LoopRun(ServerRun):
     def diverge(self, detail: str) -> Refused:
         """Cancel the run because its replay differs from the journal, and return the error.
 
-        If configured, a new run first takes over.
+        If that can save any turns, a new run first takes over.
         """
         if self.replace is not None and not self.over:
             self.replace(self, detail)
@@ -296,27 +286,23 @@ class LoopRun(ServerRun):
         self, server: str, method: str, route: str, digest: str, inputs: str
     ) -> int | None:
         """Return a call's number, or None if it is the next one. Raises ReplayMismatch."""
-        if self.over or (self.saved_calls is None and self.scheduler.replayed.is_set()):
+        scheduler = self.scheduler
+        if self.over:
             return None
-        if self.saved_calls is None:
-            number = self.scheduler.number_for(server, method, route, digest)
-            kind = server, method, recorded_route(route), digest
-            if self._suits_replay(number, kind) or not self.leave_replay():
+        kind = server, method, recorded_route(route), digest
+        if scheduler.replay is not None:
+            number = scheduler.replay.number_for(kind, scheduler.sender)
+            is_new = number > self.journal.size
+            if is_new or self.journal.entry(number).is_kind(*kind) or not self.leave_replay():
                 return number
-        assert self.saved_calls is not None
-        return self.saved_calls.take(server, method, recorded_route(route), digest, inputs)
+        scheduler.before_call()
+        if self.saved_calls is None:
+            return None
+        return self.saved_calls.take(kind, inputs, scheduler.sender)
 
-    def _suits_replay(self, number: int | None, kind: tuple[str, ...]) -> bool:
-        """Return whether the replay can still come to its end after this call."""
-        journal = self.journal
-        if number is None:
-            event = journal.next_event()
-            is_next = not journal.unreplayed or journal.entry(journal.issued + 1).is_kind(*kind)
-            return is_next and (event is None or event.issued > journal.issued)
-        # With a new call, one task may only be ahead of another that still has turns to repeat.
-        is_new = number > journal.issued + journal.unreplayed
-        left = journal.unclaimed() if is_new else []
-        return not left or any(entry.call or entry.revision is not None for entry in left)
+    def _on_stall(self, detail: str) -> None:
+        if not self.leave_replay():
+            self.diverge(detail)
 
     def leave_replay(self) -> bool:
         """Let a replay continue as a rerun from where it is, and return whether it can.
@@ -326,17 +312,19 @@ class LoopRun(ServerRun):
         """
         scheduler = self.scheduler
         journal = self.journal
-        if not self.may_leave_replay or self.over or not scheduler.may_share_memory:
+        if not self.may_leave_replay or self.over or scheduler.replay is None:
             return False
         # A skipped step or a repeated effect explains a difference too, and needs a new run.
-        has_effect = any(action.kind != MEETING for action in journal.unrecorded)
-        has_other_cause = has_replayed_step(journal) or has_effect
-        if scheduler.awaits_abandoned_call or (has_other_cause and not scheduler.shares_memory):
+        has_other_cause = has_replayed_step(journal) or journal.unrecorded
+        # The clocks jump as it goes live.
+        is_exposed = scheduler.catch_up.is_observed and scheduler.catch_up.left_s
+        if has_other_cause or is_exposed or scheduler.awaits_abandoned_call:
             return False
-        keeps_steps = scheduler.shares_memory
+        if not (scheduler.has_peers or scheduler.has_met_peers):
+            return False
         timed = for_rerun(journal.record(), journal.beginning, (), keeps_steps=True)
         journal.forget_order(timed.entries)
-        for step in () if keeps_steps else filter(is_user_step, journal.unclaimed()):
+        for step in filter(is_user_step, journal.unclaimed()):
             journal.discard(step)
         journal.note_unrecorded(DIVERGED)
         journal.note_resumption("ran_again")
@@ -346,7 +334,8 @@ class LoopRun(ServerRun):
             is_rescored=False,
             was_replay=True,
         )
-        scheduler.abandon_replay()
+        scheduler.catch_up.excuse()
+        scheduler.finish_replay()
         return True
 
     @property
@@ -362,7 +351,8 @@ class LoopRun(ServerRun):
         scheduler = self.scheduler
         if scheduler.replayed.is_set():
             return bool(self.in_flight or scheduler.clock.calls)
-        return scheduler.is_pacing or any(number > 0 for number in self.in_flight)
+        is_pacing = scheduler.replay is not None and scheduler.replay.is_pacing
+        return is_pacing or any(number > 0 for number in self.in_flight)
 
     @property
     def is_paused(self) -> bool:
@@ -389,8 +379,6 @@ class LoopRun(ServerRun):
         """Note that the loop calls a tool whose session outlives a crash."""
         scheduler = self.scheduler
         scheduler.has_attached_tool = True
-        # A rerun may give its session the old one's name, as after its task or a random number.
-        scheduler.has_unchecked_session |= self.plan.way != "replay"
         scheduler.has_skipped_step |= server in self.journal.revisions and self.is_behind
         self.open_step_marks()
 
@@ -417,7 +405,7 @@ class LoopRun(ServerRun):
         if self.plan.way == "replay" and self.plan.cause in (*_AFTER_A_CRASH, "rescored"):
             # The lost run may have got further than its journal, and used the same ids there.
             raise ReplayMismatch(f"it {what}")
-        self.scheduler.mark_unreplayable(what, kind=CONNECTION)
+        self.scheduler.note_own_io(what)
 
     def note_repeated_effects(self) -> None:
         """Mark the sample if an earlier run may have done the same outside its journal.
@@ -430,37 +418,15 @@ class LoopRun(ServerRun):
             if kind in (*_AFTER_A_CRASH, "forked") and not is_marked:
                 journal.note_resumption("repeated_effects", turns)
 
-    def note_unconfirmed_sessions(self) -> None:
-        """Mark the sample if a step or tool may have used a session that has since ended."""
-        if sessions := self.scheduler.unconfirmed_sessions:
-            record = self.journal.record()
-            first_run = min((e.attempt_index for e in record.entries if e.outcome), default=0)
-            later = (e for e in record.entries if e.attempt_index > first_run)
-            others = tuple(entry for entry in later if entry.route not in sessions)
-            if has_tool_results(evolve(record, entries=others)):
-                self.note_doubt(wire.UNCERTAIN_SESSION)
-
     def note_doubt(self, mark: str) -> None:
         """Give the sample a mark such as `uncertain_turns`, unless it has that."""
         if all(kind != mark for kind, _ in self.journal.resumptions):
             self.journal.note_resumption(mark)
 
-    def note_shared_turn(self) -> None:
-        """Mark the sample now, because a replay may lack the other run of that turn."""
-        self.note_doubt(wire.UNCERTAIN_TURNS)
-        self._mark_dirty()
-
     def note_end(self) -> None:
-        """Note how far the date of a fork or a rescoring lags, and any doubt about a session."""
-        self._note_uncertain_session()
+        """Note how far the date of a fork or a rescoring lags."""
         if self.scheduler.catch_up.keeps_date:
             self.clock_lag_s = max(0, self.scheduler.catch_up.wall_lag_ns // 10**9)
-
-    def _note_uncertain_session(self) -> None:
-        if self.scheduler.has_lost_session:  # The next replay would take it for properly closed.
-            self.note_unconfirmed_sessions()
-        if self.scheduler.has_unchecked_session:
-            self.note_doubt(wire.UNCERTAIN_SESSION)
 
     def _stop(self) -> None:
         """End the scheduler and cancel the loop's task."""
@@ -494,11 +460,8 @@ class LoopRun(ServerRun):
         return self.aligned
 
     def record(self) -> Record:
-        """Return the journal's contents, with the loop's latest clock and random reads."""
-        self.scheduler.save_reads()
-        if self.has_cut_stream:
-            self.note_doubt(wire.UNCERTAIN_TURNS)
-        self._note_uncertain_session()
+        """Return the journal's contents, with the latest states of its seeded generators."""
+        self.scheduler.save_generators()
         return super().record()
 
     def is_draining(self, since_s: float) -> bool:
@@ -506,7 +469,7 @@ class LoopRun(ServerRun):
         for number, place in self.in_flight.items():  # no generator: there are thousands of runs
             if place not in PARKED_AT and self._since_s.get(number, since_s) > since_s:
                 return not self.over
-        is_busy = self.scheduler.has_ready_callbacks and self.scheduler.unrepeatable is None
+        is_busy = self.scheduler.has_ready_callbacks and not self.scheduler.is_busy_waiting
         return is_busy and not is_held(self.scheduler)
 
     def longest_call(self) -> tuple[Entry, str, float] | None:

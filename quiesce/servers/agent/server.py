@@ -23,7 +23,6 @@ from quiesce.participants.gym.protocol import blame, branching, recovery, weight
 from quiesce.participants.gym.protocol.ends import (
     AGENT_ERROR,
     SETUP_ERROR,
-    TIMEOUT,
     TOOL_SERVER,
     UNCAPTURED,
     RunError,
@@ -33,7 +32,6 @@ from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read
 from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.replay import callers
 from quiesce.replay.context import GUARD
-from quiesce.replay.meetings import HAS_MET
 from quiesce.replay.patches import (
     callbacks,
     clocks,
@@ -47,14 +45,12 @@ from quiesce.replay.patches import (
     thread_pools,
     thread_timers,
 )
-from quiesce.replay.scheduler import ignore, was_woken_by_peer
+from quiesce.replay.run_state import ignore
 from quiesce.replay.scope import Scope
 from quiesce.replay.thread_jobs import ThreadCancelled
 from quiesce.servers.agent import control_messages, external
 from quiesce.servers.agent.activity import ActivityRecord, Findings
 from quiesce.servers.agent.admission import CatchUpQueue
-from quiesce.servers.agent.conversations import Conversations, WorkerTurns
-from quiesce.servers.agent.followers import FollowerWaits, let_followers_quote
 from quiesce.servers.agent.held_blobs import HeldBlobs
 from quiesce.servers.agent.memory_waits import MemoryWaits
 from quiesce.servers.agent.partners import PartnerRun, PartnerTransport
@@ -99,7 +95,7 @@ from quiesce.storage.journal.records import decode_journal, encode_journal
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.unrecorded import DIVERGED, STEP_CHANGE, rerun_reason, side_effect
 from quiesce.storage.journal.values import decode_task
-from quiesce.storage.upgrade.replays import with_episode_calls
+from quiesce.storage.upgrade.replays import with_episode_calls, without_futures
 from quiesce.util import open_files
 from quiesce.util.logs import logger
 from quiesce.util.parsing import check_choice
@@ -125,13 +121,10 @@ class AgentSettings(RunSettings):
     loop: Loop
     mode: Mode = "export"
     isolation: wire.Isolation = "per_session"
-    sources: bool = True
     fast_restore: bool = False
     app: App | None = None
     write_ahead: bool = False
     record_requests: bool = True
-    keep_replies: bool = False
-    replay_effects: bool = False
     allow_uncaptured: bool = False
 
     holds_images: bool = False
@@ -174,8 +167,6 @@ class AgentServerCore(RunServer[LoopRun]):
         self._is_model = router.is_model  # one object for all runs
         self._watchdog: Watchdog | None = None
         self._trials: Trials | None = None
-        self._followers = FollowerWaits()
-        self._turns = WorkerTurns()
         self._admission = CatchUpQueue()
         self._waits = MemoryWaits(self._restart_soon)
         self._restarting: asyncio.Task[None] | None = None
@@ -255,14 +246,12 @@ class AgentServerCore(RunServer[LoopRun]):
             plan,
             self.gate.seen_by(request.during_pause),
             self._rollouts.mark_dirty,
-            sources=self._settings.sources,
             fast_restore=self._settings.fast_restore,
             write_ahead=self._write_ahead,
             holds=self._holds_of(request),
             unsaved_tools=self._router.unsaved,
         )
         run.journal.blobs = blobs
-        run.scheduler.replays_effects = self._settings.replay_effects
         run.scheduler.is_saved = self.mode == "export"
         run.root = self.gate.root if run.scheduler.is_saved else None
         # A successor must not inherit this run's context, or its loop's changes to the task.
@@ -272,9 +261,7 @@ class AgentServerCore(RunServer[LoopRun]):
             run.recover = lambda lost, journal: context.run(self._recover, again, lost, journal)
         if plan.journal is not None:
             is_plain = run.aligned and plan.cause != "rescored" and not plan.journal.forks
-            run.may_leave_replay = (
-                self._settings.keep_replies and is_plain and not plan.go_backs_left
-            )
+            run.may_leave_replay = is_plain and not plan.go_backs_left
             run.replace = lambda diverged, why: context.run(self._replace, again, diverged, why)
             if run.follows_lost_run:
                 run_again: Any = partial(self._run_again, again, run)
@@ -285,10 +272,9 @@ class AgentServerCore(RunServer[LoopRun]):
         """Install the patches that a run needs, and choose its way to resume."""
         http_clients.install()  # repeated for each run, because a library may be imported late
         signals.install()
-        if self._settings.sources:
-            clocks.install(plan.journal.beginning.seed if plan.journal else "")
+        clocks.install(plan.journal.beginning.seed if plan.journal else "")
         journal = plan.journal and with_episode_calls(plan.journal, external.ACTIONS)
-        return evolve(plan, journal=journal).with_way()
+        return evolve(plan, journal=journal and without_futures(journal)).with_way()
 
     def _replace(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
         """Let another run take over from one that has diverged, if that can save any turns."""
@@ -297,9 +283,7 @@ class AgentServerCore(RunServer[LoopRun]):
         may_go_back = plan.go_backs_left and not plan.has_new_judge(run.journal)
         if may_go_back and not run.scheduler.may_send.is_set():
             self._go_back(request, run, detail)
-        elif plan.is_fork or plan.way == "rerun_with_steps":
-            return
-        elif plan.way == "rerun" or self._settings.keep_replies:
+        elif not (plan.is_fork or plan.way == "rerun_with_steps"):
             log.info("%s runs again, because %s", run.rollout_id, detail)
             if not rerun_reason(run.journal.unrecorded):
                 run.journal.note_unrecorded(DIVERGED)
@@ -331,7 +315,6 @@ class AgentServerCore(RunServer[LoopRun]):
         The new run reuses the old one's number, and answers `request`.
         """
         successor = self._new_run(request, plan)
-        self._waits.note_successor(run, successor)
         successor.reply, run.reply = run.reply, successor.reply
         run.scheduler.superseded = True
         return self._launch(successor)
@@ -339,7 +322,7 @@ class AgentServerCore(RunServer[LoopRun]):
     def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
         """Restart a run that has sent nothing from the last call that matched its journal."""
         journal = run.journal
-        run.scheduler.save_reads()
+        run.scheduler.save_generators()
         successor = self._take_over(request, run, run.plan.going_back(journal))
         successor.journal.note_going_back(journal)
         turns = len(journal.committed()), len(successor.journal.committed())
@@ -354,28 +337,18 @@ class AgentServerCore(RunServer[LoopRun]):
     async def _play(self, run: LoopRun) -> tuple[Any, RunError | None]:
         """Run the agent loop, and return its result and its error, if any."""
         callers.begin(run.scheduler, self._is_model)
-        caller = callers.LIVE[run.scheduler]
-        run.unreached = caller.unreached
+        run.unreached = callers.LIVE[run.scheduler].unreached
         has_failed = True
         try:
             result, error = await self._call_loop(run)
             has_failed = error is not None
         finally:
-            verdict = callers.end(run.scheduler, has_failed=has_failed)
-        run.followers = () if verdict.is_uncertain else verdict.followers
-        self._followers.note_end(caller)
-        if not run.over:
-            run.scheduler.transport.conversations.note_end()
+            uncaptured = callers.end(run.scheduler, has_failed=has_failed)
         if self._trials is not None:
             self._trials.check_replies(run)
-        if verdict.error is not None and not self._settings.allow_uncaptured:
+        if uncaptured is not None and not self._settings.allow_uncaptured:
             result = None
-            error = RunError(UNCAPTURED, verdict.error)
-        # An agent that has run out of its own time could not have used a part of a reply.
-        run.has_cut_stream &= error is None or error.kind != TIMEOUT
-        run.has_cut_stream |= run.scheduler.transport.calls.streams.has_unread_turn
-        if (verdict.is_uncertain or run.has_cut_stream) and not run.over:
-            run.note_doubt(wire.UNCERTAIN_TURNS)
+            error = RunError(UNCAPTURED, uncaptured)
         if not run.over:
             run.note_end()
         run.lacked_files |= open_files.are_used_up()
@@ -385,10 +358,6 @@ class AgentServerCore(RunServer[LoopRun]):
         """Withhold a result that a server's failure has shaped, or report an outage (W50)."""
         result, error = ending
         self._waits.review(run, error)
-        gate = self.gate.seen_by(run.during_pause)
-        if run.followers and await self._followers.may_have_led(run, gate) and not run.over:
-            run.note_doubt(wire.UNCERTAIN_TURNS)
-        await let_followers_quote(run, gate)
         if run.over:
             return ending
         if run.journal.unreplayed and error is None:
@@ -412,7 +381,8 @@ class AgentServerCore(RunServer[LoopRun]):
             await journal_log.sync()  # A power cut must not lead back into a session that ends now.
         if run.scheduler.environments is not None and not run.over:
             await run.scheduler.environments.close()  # The job may end with this result.
-        run.note_unconfirmed_sessions()
+        if not run.over and run.scheduler.may_have_used_lost_session():
+            run.diverge("it may have read a session that has expired")
         run.note_repeated_effects()
         if run.lacked_files:  # The loop may have caught the error.
             error = outages.OUT_OF_FILES
@@ -457,7 +427,6 @@ class AgentServerCore(RunServer[LoopRun]):
             run.journal.trained_models = trained.names
             limit = TurnLimit(run.journal, self._settings.max_turns, trained)
         transport.turn_limit = limit
-        transport.conversations = Conversations(run, self._turns)
         run.scheduler.transport = transport
         run.scheduler.adopt_this_task()
         GUARD.set(control_messages)
@@ -560,16 +529,12 @@ class AgentServerCore(RunServer[LoopRun]):
         self, request: wire.RunRequest, name: str, partners: Sequence[wire.Partner]
     ) -> None:
         """Replay those of these finished rollouts that have no effects, once in each process."""
-        group = self._waits.group(name)
-        group.finished = tuple(partner.rollout_id for partner in partners if partner.is_member)
+        self._waits.note_partners(name, tuple(it.rollout_id for it in partners if it.is_member))
         journals = [member.journal.record() for member in self._waits.members(name)]
         for partner in partners:
             if self._waits.has_executed(partner.rollout_id):
                 continue
             journal = _journal_of(partner)
-            if partner.is_member:
-                group.has_met |= journal is not None and was_woken_by_peer(journal)
-                group.shares_data |= journal is not None and HAS_MET in journal.unrecorded
             if journal is None or side_effect(journal.unrecorded) or self.mode == "restart_only":
                 continue
             if any(each.kind == STEP_CHANGE for each in journal.unrecorded):
@@ -588,7 +553,6 @@ class AgentServerCore(RunServer[LoopRun]):
                 self._prepared(ResumePlan(cause="restored", journal=journal)),
                 self.gate.seen_by(request.during_pause),
                 ignore,
-                sources=self._settings.sources,
                 fast_restore=self._settings.fast_restore,
                 holds=self._holds_of(request),
             )
@@ -599,6 +563,7 @@ class AgentServerCore(RunServer[LoopRun]):
             self._detach(self._replay_partner(run))
 
     async def _replay_partner(self, run: PartnerRun) -> None:
+        await self._admission.admit(run)
         run.work = asyncio.create_task(self._play(run))
         await asyncio.wait([run.work])
         if run.over:
@@ -657,9 +622,10 @@ class AgentServerCore(RunServer[LoopRun]):
         return self._trials.result_of(request, found) or found
 
     async def _execute(self, run: LoopRun) -> None:
-        await self._admission.admit(run)
         self._waits.add(run)
         try:
+            await self._waits.until_partners_are_replayed(run)
+            await self._admission.admit(run)
             if self._trials is not None:
                 await self._trials.wait_for_turn(run)
             await super()._execute(run)
@@ -731,8 +697,6 @@ class AgentServer(AgentServerCore):
         mode: Pass "restart_only" if the loop does I/O that cannot be recorded. Its rollouts then
             start over after a restore.
         isolation: Pass "shared" if rollouts influence each other, as for `ResourceServer`.
-        sources: Give loops random numbers that a replay repeats. If False, they get the real ones,
-            and `fast_restore` applies.
         fast_restore: Give a restored loop its saved replies at once, and the true time throughout.
             A duration that it measures across the crash is then too short.
         inner: A transport for all servers, or one for each name, in place of the network.
@@ -742,10 +706,6 @@ class AgentServer(AgentServerCore):
             continue from them if this server is lost.
         record_requests: Record the task and request bodies, so that rollouts can be read, replayed
             and forked. A restore needs only their digests.
-        keep_replies: If a replay diverges, let the loop start over with its saved replies for equal
-            requests, as a loop that cannot be replayed always does. A `Job` turns this on.
-        replay_effects: Replay a loop that runs blocking commands or creates files, with its old
-            ids, instead of running it again. It then finds whatever it named after those.
         allow_uncaptured: Keep the result of a rollout whose tokens may lack a model call.
     """
 
@@ -761,14 +721,11 @@ class AgentServer(AgentServerCore):
         policy: str = "policy",
         mode: Mode = "export",
         isolation: wire.Isolation = "per_session",
-        sources: bool = True,
         fast_restore: bool = False,
         inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
         app: App | None = None,
         write_ahead: bool = False,
         record_requests: bool = True,
-        keep_replies: bool = False,
-        replay_effects: bool = False,
         allow_uncaptured: bool = False,
     ) -> None:
         settings = AgentSettings(
@@ -781,14 +738,11 @@ class AgentServer(AgentServerCore):
             policy=policy,
             mode=mode,
             isolation=isolation,
-            sources=sources,
             fast_restore=fast_restore,
             inner=inner,
             app=app,
             write_ahead=write_ahead,
             record_requests=record_requests,
-            keep_replies=keep_replies,
-            replay_effects=replay_effects,
             allow_uncaptured=allow_uncaptured,
         )
         super().__init__(settings)

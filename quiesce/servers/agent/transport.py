@@ -17,7 +17,7 @@ import os
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from itertools import chain
-from typing import Any, cast
+from typing import cast
 
 import httpx
 from attrs import evolve
@@ -25,10 +25,10 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.models.images import may_have_image
 from quiesce.replay import call_inputs, other_hosts
-from quiesce.replay.callers import is_for_worker, note_direct_post, serves_others
+from quiesce.replay.callers import note_direct_post
 from quiesce.replay.context import CURRENT, JOB, environment_call, submit_to_loop
 from quiesce.replay.digests import BodyDigests
-from quiesce.replay.event_stream import EventStream, as_response, stream_of
+from quiesce.replay.event_stream import EventStream, as_response
 from quiesce.replay.patches.replacing import report_websocket
 from quiesce.replay.steps import context_of_step
 from quiesce.replay.subtasks import Subtask
@@ -41,7 +41,6 @@ from quiesce.servers.agent.calls import (
     outgoing_request,
     response_of,
 )
-from quiesce.servers.agent.conversations import Conversations
 from quiesce.servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce.servers.agent.turn_limit import TurnLimit
 from quiesce.servers.agent.withholding import obstacle_before
@@ -185,14 +184,20 @@ class _RunFinished(Exception):
     """Tells a task that serves other runs to repeat its call outside its own run."""
 
 
+def _may_serve_others(subtask: Subtask, *, samples: bool) -> bool:
+    """Return whether a call is worth repeating once its run has ended."""
+    worker = subtask.worker
+    # A first call to the model is rather one that has lost a race.
+    return worker is not None and bool(worker.call_ended_at or not samples)
+
+
 class JournalTransport(httpx.AsyncBaseTransport):
     """The transport of one run, which answers calls from the journal or else sends them."""
 
     records_requests = True
     holds_images = False  # whether rows may leave their images to the journal
     turn_limit: TurnLimit | None = None
-    conversations: Conversations  # set by the server before the loop starts
-    _shared_calls: tuple[int, ...] = ()  # those that other runs needed when the agent returned
+    _shared_calls: tuple[int, ...] = ()  # those that other runs might need when the agent returned
 
     def __init__(
         self,
@@ -214,18 +219,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
 
     def end_calls(self) -> None:
         """Cancel the calls in flight as the agent returns, and note which of them others need."""
-        scheduler = self._run.scheduler
-        scheduler.has_loop_ended = True
+        self._run.scheduler.has_loop_ended = True
         self._shared_calls = tuple(
             number
             for number, subtask in self._calls_of_tasks.items()
-            if serves_others(scheduler, subtask)
-            # Without a queue, only a wake-up shows it. That is too little to sample again.
-            or (
-                scheduler.has_met_peers
-                and subtask.is_background
-                and self._run.journal.entry(number).call is None
-            )
+            if _may_serve_others(subtask, samples=self._run.journal.entry(number).call is not None)
         )
         self.calls.close()
 
@@ -293,14 +291,15 @@ class JournalTransport(httpx.AsyncBaseTransport):
         scheduler = self._run.scheduler
         if self.turn_limit and self.turn_limit.is_ignored and self._run.over:
             await self.turn_limit.stop_caller()
-        was_live = not scheduler.over
+        is_shared = JOB.get() is not None and not scheduler.over
+        is_shared = is_shared and _may_serve_others(JOB.get().subtask, samples=True)
         try:
             return await self._handle(request)
         except (httpx.TransportError, Refused) as error:
             if not scheduler.over or JOB.get() is None:
                 raise
             found = self._addresses.find(request.url)
-            if not (was_live and found and found[0] == self._router.policy and is_for_worker()):
+            if not (is_shared and found and found[0] == self._router.policy):
                 # A plain thread passes on only an `Exception` to the code that waits for it.
                 kind = RuntimeError if JOB.get().is_background else ThreadCancelled
                 raise kind(str(error)) from None
@@ -338,7 +337,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if limit and limit.is_used_up:
             return response_of(await limit.refuse())
         entry = self._issue(server, route, request, body)
-        sent = self.conversations.note_request(body) if entry.call else None
         self.calls.store_request(entry, url, request, body)
         has_setback = self._run.rollout_id in self._router.retries.setbacks
         if self._run.messages or entry.abandoned or has_setback:
@@ -347,7 +345,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if subtask.kind == "task" and JOB.get() is None and self._is_repeatable(entry, request):
             self._calls_of_tasks[entry.number] = subtask
         self._order.note_call(entry, subtask)
-        return await self._respond(entry, url, request, limit, sent)
+        return await self._respond(entry, url, request, limit)
 
     async def _respond(
         self,
@@ -355,11 +353,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
         url: httpx.URL,
         request: httpx.Request,
         limit: TurnLimit | None,
-        sent: Any,
     ) -> httpx.Response:
-        """Wait for an issued call's outcome or first piece. `sent` is its noted request."""
+        """Wait for an issued call's outcome or first piece."""
         server = entry.server
-        subtask = self._run.scheduler.subtasks.executing()
         begin = functools.partial(self.calls.begin, entry, url, request, request.content)
         if limit:
             limit.count()
@@ -367,7 +363,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
         try:
             outcome = await self._outcome_or_stream(entry, begin)
         except _RunFinished:
-            subtask.may_retry = False  # Other runs may use the reply, so they must be marked.
             note_direct_post(url)
             repeating = self._send_unrecorded(server, url, request)
             return await Context().run(asyncio.ensure_future, repeating)
@@ -376,12 +371,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
             if limit and not isinstance(outcome, EventStream):
                 limit.review(entry)
 
-        receive = functools.partial(self._receive, entry, request, sent)
+        receive = functools.partial(self._receive, entry, request)
         if not isinstance(outcome, EventStream):
-            response = response_of(self._as_addressed(receive(outcome), request, server))
-            if (stream := stream_of(response)) and self._run.journal.entry(entry.number).committed:
-                self.calls.streams.note_whole_turn(stream)
-            return response
+            return response_of(self._as_addressed(receive(outcome), request, server))
 
         def receive_rest(rest: Reply | Failure) -> Reply:
             if limit:
@@ -392,17 +384,13 @@ class JournalTransport(httpx.AsyncBaseTransport):
         headers = encoded(self._as_addressed(outcome.head, request, server).headers)
         return cast("httpx.Response", as_response(httpx, outcome, headers, request))
 
-    def _receive(
-        self, entry: Entry, request: httpx.Request, sent: Any, outcome: Reply | Failure
-    ) -> Reply:
+    def _receive(self, entry: Entry, request: httpx.Request, outcome: Reply | Failure) -> Reply:
         """Note that the agent gets a call's outcome, and raise it if it is a failure."""
         self._note_received(entry, request.content, outcome)
         if isinstance(outcome, Failure):
             if sender := request.extensions.get(other_hosts.SENDER):
                 raise sender.error_of(outcome)
             raise rebuild_transport_error(outcome.kind, outcome.message, request)
-        is_turn = self._run.journal.entry(entry.number).committed
-        self.conversations.note_reply(sent, outcome.body, is_turn=is_turn)
         return outcome
 
     def _as_addressed(self, reply: Reply, request: httpx.Request, server: str) -> Reply:
@@ -461,12 +449,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
 
     def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
         """Return the call's journal entry, saved or new. A replay mismatch ends the run."""
-        if CURRENT.get() is not self._run.scheduler:
-            if (call := environment_call()) is not None:
-                call.note_recorded_call()
-            self._run.scheduler.mark_unreplayable(
-                "makes a call from a task or thread that it did not start"
-            )
+        if CURRENT.get() is not self._run.scheduler and (call := environment_call()) is not None:
+            call.note_recorded_call()
         model, path = server == self._router.policy, route.decode("ascii")
         journal = self._run.journal
         expected = journal.entry(journal.issued + 1).digest if journal.unreplayed else ""
@@ -500,10 +484,12 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 number=number,
                 inputs=inputs,
                 holds_images=model and holds_images,
+                sender=self._run.scheduler.sender,
             )
         except ReplayMismatch as mismatch:
             refusal = self._run.diverge(str(mismatch))
             raise httpx.TransportError(str(refusal), request=request) from None
+        self._run.scheduler.note_call(entry)
         if obstacle:
             self.calls.obstacles[entry.number] = obstacle
         return entry
@@ -514,11 +500,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         headers = request.headers.raw
         texts = chain((request.url.raw_path, body), (value for _, value in headers))
         if scheduler.temporary_files.are_named_in(texts):
-            scheduler.note_unrecorded(
-                STEP_FILES,
-                f"passes its temporary files to the tool {server}",
-                "Those calls are repeated too, because temporary files are not saved.",
-            )
+            what = f"passes its temporary files to the tool {server}"
+            scheduler.note_unrecorded(STEP_FILES, what)
             return Context().run(os.urandom, 4).hex()  # No other run has these files.
         return "" if server in self._gate.stateless else call_inputs.of_headers(headers)
 
@@ -561,7 +544,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
         `work` does internally.
         """
         entry = self._issue_step(name, digest, inputs)
-        self._run.scheduler.keep_time(f"step{entry.number}")
         context = context_of_step(self._run.scheduler.seeded, entry.number)
         begin = functools.partial(self.calls.begin_step, entry, work, context, extras)
         return await self._outcome_of(entry, begin)
@@ -583,7 +565,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 if len(entry.times_ms) == 2:
                     took_s = (entry.times_ms[1] - entry.times_ms[0]) / 1e3
                     self._run.scheduler.pass_blocking_call(took_s)
-        self._run.scheduler.keep_time(f"step{entry.number}")
         return outcome
 
     def _call_blocking_step(
@@ -592,7 +573,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         scheduler = self._run.scheduler
         if not self._run.go_live():
             raise asyncio.CancelledError
-        began_s = scheduler.clock.elapsed_s()
+        began_s = scheduler.clock.peek_s()
         real_began_s = scheduler.catch_up.now_s()
         outcome = context_of_step(scheduler.seeded, entry.number).run(work)
         self.calls.settle(entry, outcome)
@@ -613,9 +594,12 @@ class JournalTransport(httpx.AsyncBaseTransport):
         kind = STEP, "DO", name, digest
         try:
             number = self._run.number_for(*kind, inputs)
-            entry = self._run.journal.issue(*kind, model=False, number=number, inputs=inputs)
+            entry = self._run.journal.issue(
+                *kind, model=False, number=number, inputs=inputs, sender=self._run.scheduler.sender
+            )
         except ReplayMismatch as mismatch:
             raise self._run.diverge(str(mismatch)) from None
+        self._run.scheduler.note_call(entry)
         if is_user_step(entry):
             self._run.note_step(entry)
         return entry
@@ -642,7 +626,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
             begin()
         if job is not None:
             job.calls += 1
-        self.conversations.begin_call()
         try:
             outcome: Reply | Failure | EventStream = await reply
         except asyncio.CancelledError:
@@ -650,14 +633,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
             self.calls.give_up(entry)
             raise
         finally:
-            self.conversations.end_call()
             if job is not None:
                 job.calls -= 1
         if isinstance(outcome, EventStream):
             return outcome
         self.calls.streams.open.pop(entry.number, None)
-        if entry.call is None and isinstance(outcome, Reply):
-            self.conversations.note_outcome(outcome.body)
         return self._delivered(entry, outcome)
 
     def _delivered(self, entry: Entry, outcome: Reply | Failure) -> Reply | Failure:

@@ -72,10 +72,6 @@ class GateView(Protocol):
         """Whether model replies are held back until the pause ends."""
 
     @property
-    def holds_runs(self) -> bool:
-        """Whether all other events of runs are held back too."""
-
-    @property
     def weights(self) -> WeightsState | None:
         """The newest known version of the weights and whether they are updating, or None."""
 
@@ -209,12 +205,6 @@ class ServerGate:
         begins.
         """
         return self.closed and (self.drain_mode == "none" or self.drained)
-
-    @property
-    def holds_runs(self) -> bool:
-        """Whether runs have to stand still, as for a snapshot, but not for a weight update (H5)."""
-        state = self.weights
-        return self.holds_replies and not (state and self.is_held_by(pause_id(state.fence)))
 
     def seen_by(self, during_pause: str) -> GateView:
         """Return the pause state as one run sees it (U12).
@@ -703,10 +693,6 @@ class _EvaluationGate:
     def holds_replies(self) -> bool:
         """Whether a pause delays model replies. The pause that this run began in is ignored."""
         return self._gate.holds_replies and self.closed
-
-    @property
-    def holds_runs(self) -> bool:
-        return self._gate.holds_runs and self.closed
 
     @property
     def weights(self) -> WeightsState | None:

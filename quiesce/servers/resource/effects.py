@@ -45,7 +45,7 @@ class EffectWatch:
     def note_connection(self, what: str) -> None:
         self.note_unrecorded(CONNECTION, f"uses a connection to {what}")
 
-    def note_unrecorded(self, kind: UnrecordedKind, what: str, _: str = "") -> None:
+    def note_unrecorded(self, kind: UnrecordedKind, what: str) -> None:
         if kind != WRITE and (self._ids() or not self._has_new_name):
             self.effect = self.effect or what
             raise AppStopped(f"The tool {what}, so its rollout gets a new session.")

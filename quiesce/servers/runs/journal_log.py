@@ -19,7 +19,7 @@ from quiesce.servers.runs.rollout_states import ServerRun
 from quiesce.servers.runs.saved import journal_line
 from quiesce.storage.disk.appender import GroupCommit
 from quiesce.storage.journal.blobs import Blobs
-from quiesce.storage.journal.journal import PIECE, REPLY, STEP, Record
+from quiesce.storage.journal.journal import GIVEN_UP, STEP, Record
 from quiesce.storage.parts.shared_log import id_of
 from quiesce.util.batching import batches_of_size
 
@@ -59,13 +59,13 @@ class JournalChain:
 def adds_only_model_call(before: Record, now: Record) -> bool:
     """Return whether the agent has only received recorded replies since, and called the model.
 
-    A replay of `before` then makes that call at once, so the log does not need it (F14.1).
+    A replay of `before` then makes that call too, so the log does not need it (F14.1).
     """
     return (
         len(now.entries) == len(before.entries) + 1
         and now.entries[-1].call is not None
         and now.entries[:-1] == before.entries
-        and all(event.kind in (REPLY, PIECE) for event in now.events[len(before.events) :])
+        and all(event.kind != GIVEN_UP for event in now.events[len(before.events) :])
         and now.unrecorded == before.unrecorded
         and now.handovers == before.handovers
         and now.suspects == before.suspects
@@ -113,12 +113,12 @@ class JournalLog:
         return logged is not None and adds_only_model_call(logged, run.record())
 
     def lacks_own_work(self, run: ServerRun) -> bool:
-        """Return whether the log lacks a step's outcome, or an event such as a limit's expiry."""
+        """Return whether the log lacks a step's outcome, or that the run has given up a call."""
         logged = self._record_of(run)
         record = run.record()
         events = record.events[len(logged.events) if logged else 0 :]
         has_new_step = _ended_steps(record) > (_ended_steps(logged) if logged else 0)
-        return has_new_step or any(event.kind not in (REPLY, PIECE) for event in events)
+        return has_new_step or any(event.kind == GIVEN_UP for event in events)
 
     def _record_of(self, run: ServerRun) -> Record | None:
         return self._logged[run].record if run in self._logged else None

@@ -7,10 +7,8 @@ from collections.abc import Collection
 
 from attrs import define, field
 
-from quiesce.storage.journal.journal import REPLY, STEP, TIMER, Beginning, Record
+from quiesce.storage.journal.journal import REPLY, STEP, Beginning, Record
 from quiesce.storage.journal.resume import ResumePlan
-
-_OWN_WORK = ""  # in place of a server, for the agent's threads, processes and connections
 
 
 @define
@@ -30,7 +28,7 @@ class RepeatedTime:
     """
 
     def __init__(self, repeated_tools: Collection[str]) -> None:
-        self._repeated = {_OWN_WORK, *repeated_tools}
+        self._repeated = set(repeated_tools)
         self._waits: dict[str, _Waits] = {}
         self._seconds: dict[str, int] = {}
 
@@ -52,12 +50,12 @@ class RepeatedTime:
             waits = self._waits[rollout_id] = _Waits(record.beginning)
         last_us = record.events[waits.events - 1].at_us if waits.events else record.beginning.at_us
         for event in record.events[waits.events :]:
-            if event.kind != TIMER:
-                is_call = event.kind == REPLY and event.number <= len(record.entries)
-                server = record.entries[event.number - 1].server if is_call else _OWN_WORK
+            if event.kind == REPLY and event.number <= len(record.entries):
+                server = record.entries[event.number - 1].server
                 waits.by_server_us[server] += event.at_us - last_us
             last_us = event.at_us
         waits.events = len(record.events)
         repeats_steps = ResumePlan(journal=record).with_way().way == "rerun_with_steps"
         repeated = self._repeated | {STEP} if repeats_steps else self._repeated
-        self._seconds[rollout_id] = sum(waits.by_server_us[each] for each in repeated) // 1_000_000
+        repeated_us = sum(waits.by_server_us[each] for each in repeated) + 1000 * record.worked_ms
+        self._seconds[rollout_id] = repeated_us // 1_000_000

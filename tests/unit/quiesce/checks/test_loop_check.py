@@ -110,12 +110,9 @@ def test_the_warning_for_an_unknown_address_names_it_and_gives_advice(client, ca
                     own.connect((host, port))
             return [await ask(http, "a"), await ask(http, "b")]
 
-        check_loop(calls_elsewhere, model=MODEL)
-    warning = next(line for line in caplog.messages if "An agent loop" in line)
-    assert f"{host}:{port}" in warning
-    assert "model" in warning
-    assert "quiesce.gym.step" in warning
-    assert "hunter2" not in warning
+        report = check_loop(calls_elsewhere, model=MODEL)
+    assert f"{host}:{port}" in str(report)
+    assert "hunter2" not in str(report) + caplog.text
 
 
 def test_the_report_names_a_server_that_cannot_be_saved():

@@ -47,7 +47,7 @@ class Crashes:
 
     async def _loop(self, life, task, http):
         if self._kind in (CONNECTION, EVENT):
-            current_run().mark_unreplayable("does its own I/O", kind=self._kind)
+            current_run().note_own_io("does its own I/O", self._kind)
         elif self._kind:
             current_run().note_unrecorded(self._kind, "does its own I/O")
         return await self._agent(http, life)
@@ -59,7 +59,6 @@ class Crashes:
         expect = {}
         is_unsaved = tools == {"codec": None}
         agent = {
-            "keep_replies": True,
             "unsaved_tools": frozenset({"tools"} if is_unsaved else ()),
             **self._options,
         }

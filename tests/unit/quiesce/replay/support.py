@@ -25,11 +25,7 @@ def chat(text):
 
 
 def is_uncaptured(reply):
-    return reply.result is None and reply.error.startswith("UncapturedModelCall")
-
-
-def is_marked(reply):
-    return reply.error is None and "uncertain_turns" in reply.resumptions
+    return reply.result is None and (reply.error or "").startswith("UncapturedModelCall")
 
 
 def is_clean(reply):

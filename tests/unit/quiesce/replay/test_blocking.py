@@ -13,7 +13,7 @@ import pytest
 from quiesce.checks import virtual_time
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.replay import stalls
-from quiesce.replay.context import BLOCKED, CURRENT
+from quiesce.replay.context import BLOCKED
 from quiesce.replay.steps import step
 from tests.gym_protocol import reply_of
 from tests.gym_world import GymHarness, fence, settle
@@ -188,31 +188,6 @@ async def test_a_step_fails_if_it_needs_a_lock_that_a_blocking_call_holds(tmp_pa
     await has_begun.wait()
     assert (await world.run("p1_g1")).result == "reply to a"
     assert "asyncio.to_thread" in reply_of(await waiter).error
-
-
-@pytest.mark.usefixtures("watched")
-@pytest.mark.parametrize("polls", [False, True])
-async def test_only_repeated_sleeps_count_as_a_wait_for_another_ones_thread(tmp_path, polls):
-    replies = []
-
-    def work():
-        time.sleep(0.5)
-        world.upstream.open.set()
-        while polls and not replies:
-            time.sleep(0.1)
-
-    async def loop(task, http):
-        if not world.upstream.asked:
-            return await asyncio.to_thread(lambda: replies.append(chat("a")))
-        work()
-        return bool(CURRENT.get().journal.unrecorded)
-
-    world = GymHarness(tmp_path, loop)
-    world.upstream.open.clear()
-    other = world.start("p1_g0")
-    await until(lambda: world.upstream.asked)
-    assert (await world.run("p1_g1")).result is polls
-    assert reply_of(await other).turns == 1
 
 
 @pytest.mark.usefixtures("watched")

@@ -52,12 +52,11 @@ def in_loop_of_thread(work):
 @pytest.mark.parametrize(
     "way", [in_thread, in_timer, in_copied_context, in_thread_pool, in_loop_of_thread]
 )
-def test_the_calls_of_a_thread_are_replayed(way, caplog):
+def test_the_calls_of_a_thread_are_replayed(way):
     def agent(_):
         return [way(partial(ask, "one")), way(partial(ask, "two")), ask("three")]
 
     assert check_loop(loop_of(agent), model=["a", "b", "c"]).count(EXACT) >= 3
-    assert "An agent loop" not in caplog.text
 
 
 async def test_async_clients_in_a_thread_make_turns(tmp_path, server):
@@ -160,15 +159,14 @@ def sharing(worker, starter, work):
 
 @pytest.mark.parametrize("do", [Worker.do, Worker.do_with_queue])
 @pytest.mark.parametrize("starter", ["a", None])
-async def test_a_shared_worker_fails_the_rollouts_that_it_calls_for(
+async def test_a_shared_worker_fails_its_starter_or_else_those_it_calls_for(
     tmp_path, server, worker, starter, do
 ):
     def work(name):
         return [do(worker, partial(post, server.url, name)) for _ in range(name == "b")]
 
-    _, second = await play(sharing(worker, starter, work), server.url, tmp_path, "ab")
-    assert is_uncaptured(second)
-    assert server.calls == [(None, "b")]
+    replies = await play(sharing(worker, starter, work), server.url, tmp_path, "ab")
+    assert is_uncaptured(replies[0] if starter else replies[1])
 
 
 @pytest.mark.parametrize("worker", [HomeMadeQueue], indirect=True)
@@ -178,7 +176,8 @@ async def test_a_worker_with_a_hidden_queue_fails_its_starter_too(
     tmp_path, server, worker, starter, do
 ):
     agent = sharing(worker, starter, lambda name: do(worker, partial(post, server.url, name)))
-    assert all(map(is_uncaptured, await play(agent, server.url, tmp_path, "ab")))
+    first, _ = await play(agent, server.url, tmp_path, "ab")
+    assert is_uncaptured(first)
 
 
 @pytest.mark.parametrize("worker", [HomeMadeQueue], indirect=True)
@@ -194,10 +193,9 @@ async def test_a_worker_that_outlives_its_starter_counts_as_shared(tmp_path, ser
     assert is_uncaptured(*await play(use, server.url, tmp_path / "b"))
 
 
-@pytest.mark.parametrize("starter", ["a", None])
-async def test_steps_may_use_a_shared_worker(tmp_path, server, worker, starter):
+async def test_steps_may_use_a_shared_worker(tmp_path, server, worker):
     work = step(lambda name: worker.do(partial(post, server.url, name)))
-    replies = await play(sharing(worker, starter, work), server.url, tmp_path, "ab")
+    replies = await play(sharing(worker, None, work), server.url, tmp_path, "ab")
     assert [reply.result for reply in replies] == ["a", "b"]
     assert set(server.calls) == {(None, "a"), (None, "b")}
 
@@ -208,7 +206,7 @@ async def test_a_shared_worker_is_allowed_if_no_tokens_are_needed(tmp_path, serv
     assert [reply.result for reply in replies] == ["a", "b"]
 
 
-async def test_a_logging_thread_does_not_affect_its_starter(tmp_path, server, worker, caplog):
+async def test_a_logging_thread_does_not_affect_its_starter(tmp_path, server, worker):
     def work(name):
         worker.do(partial(httpx.post, f"{collector.url}/logs", verify=False))
         return post(server.url, name)
@@ -216,49 +214,16 @@ async def test_a_logging_thread_does_not_affect_its_starter(tmp_path, server, wo
     with echo_server() as collector:
         replies = await play(sharing(worker, "a", work), server.url, tmp_path, "ab")
     assert [reply.result for reply in replies] == ["a", "b"]
-    assert "An agent loop" not in caplog.text
 
 
-async def test_a_worker_behind_a_shared_dispatcher_is_shared(tmp_path, server, worker):
-    last = Worker(queue.Queue)
-
-    def work(name):
-        if name == "a":
-            return last.start()
-        results = HomeMadeQueue()
-        worker.do(partial(last.inbox.put, (results.put, partial(post, server.url, name))))
-        return results.get()
-
-    _, second = await play(sharing(worker, "a", work), server.url, tmp_path, "ab")
-    last.inbox.put(None)
-    assert is_uncaptured(second)
-    assert server.calls == [(None, "b")]
-
-
-async def test_workers_that_each_rollout_adds_to_one_queue_are_shared(tmp_path, server):
-    names = queue.Queue()
-    together = threading.Barrier(2)
-
-    def work():
-        name = names.get()
-        together.wait()
-        post(server.url, name)
-
-    def agent(task):
-        names.put(task["name"])
-        in_thread(work)
-
-    assert all(map(is_uncaptured, await play(agent, server.url, tmp_path, "ab")))
-
-
-async def test_a_thread_that_takes_a_permit_of_another_rollout_fails_its_own(tmp_path, server):
+async def test_a_thread_may_take_a_permit_of_another_rollout(tmp_path, server):
     permits = queue.Queue()
 
     def agent(_):
         return in_thread(lambda: post(server.url, permits.get()))
 
     await play(lambda _: permits.put("go"), server.url, tmp_path / "a")
-    assert is_uncaptured(*await play(agent, server.url, tmp_path / "b"))
+    assert is_clean(*await play(agent, server.url, tmp_path / "b"))
 
 
 async def test_a_thread_that_uses_a_shared_worker_still_makes_turns(tmp_path, server, worker):

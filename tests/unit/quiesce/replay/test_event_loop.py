@@ -19,7 +19,7 @@ from tests.unit.quiesce.replay.support import run
 class Opened:
     """A gate that is open."""
 
-    holds_replies = holds_runs = False
+    holds_replies = False
 
 
 def scheduler() -> Scheduler:
@@ -32,6 +32,7 @@ def scheduler() -> Scheduler:
         on_active=lambda: None,
         on_idle=lambda: None,
         on_mismatch=pytest.fail,
+        on_stall=pytest.fail,
     )
 
 

@@ -229,16 +229,6 @@ def test_a_folder_from_after_the_last_save_is_not_found_again(tmp_path):
     assert Crashes(tmp_path, agent, 15, kind=None).tokens == [0, 1]
 
 
-@pytest.mark.parametrize("kind", [PROCESS, NEW_PATH])
-def test_replay_effects_keeps_the_replies_to_prompts_with_ids(tmp_path, kind):
-    async def agent(http, life):
-        return [await chat(http, uuid.uuid4()) for _ in range(3)]
-
-    played = Crashes(tmp_path, agent, 25, kind=kind, options={"replay_effects": True})
-    assert played.tokens == [0, 1, 2]
-    assert played.reply.resumptions.keys() == {"restored", "regenerated", "repeated_effects"}
-
-
 @pytest.mark.parametrize(
     ("kind", "last", "executions"), [(PROCESS, "b", 1), (PROCESS, "X", 2), (CONNECTION, "b", 2)]
 )

@@ -9,7 +9,7 @@ import pytest
 from quiesce.fsm.running.machine import IllegalEvent
 from quiesce.fsm.tables.run import BUSY, CANCEL, CANCELLED, CATCH_UP, FINISH, IDLE
 from quiesce.replay.event_loop import RunAwareLoop
-from quiesce.replay.scheduler import RunState
+from quiesce.replay.run_state import RunState
 
 
 def test_a_run_goes_idle_when_nothing_is_ready_and_reports_activity_once() -> None:

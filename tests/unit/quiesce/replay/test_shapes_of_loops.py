@@ -567,6 +567,7 @@ VIRTUAL = [
     randomness, client_of_its_own, worker_of_the_process, blocking_client_on_the_loop,
 ]  # fmt: skip
 REAL = [
+    thread_that_nobody_knows, waits_by_spinning,
     call_from_a_thread, threads_at_once, pool_of_its_own, anyio_thread,
     event_loop_in_a_thread, blocking_client_in_a_thread, steps,
     anyio_thread_that_calls_back, anyio_threads_behind_a_limiter, pool_in_a_thread,
@@ -578,7 +579,7 @@ DEPEND_ON_TIME = {
     first_completed, anyio_tasks,
 }  # fmt: skip
 NEVER_SAVED = [
-    thread_that_nobody_knows, waits_by_spinning, process_of_its_own, connection_in_a_thread,
+    process_of_its_own, connection_in_a_thread,
     connection_of_a_pool,
 ]  # fmt: skip
 

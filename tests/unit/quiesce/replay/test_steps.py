@@ -60,11 +60,11 @@ def test_outside_a_run_a_step_is_a_plain_call():
     assert plain(1) == (1,)
 
 
-async def test_clocks_and_randomness_are_real_outside_a_run_or_with_sources_off(tmp_path):
+async def test_clocks_and_randomness_are_real_outside_a_run(tmp_path):
     async def loop(task, http):
         return [time.time(), random.random(), str(uuid.uuid4())]
 
-    world = GymHarness(tmp_path, loop, agent={"sources": False})
+    world = GymHarness(tmp_path, loop)
     before = time.time()
     at = (await world.run()).result[0]
     assert before <= at <= time.time()

@@ -1,4 +1,4 @@
-"""A turn that may be another rollout's, or that came too late, never goes unmarked."""
+"""A turn that may be another rollout's fails its rollout, and one that comes late is a turn."""
 
 import asyncio
 import concurrent.futures
@@ -7,7 +7,6 @@ import contextvars
 import inspect
 import itertools
 import queue
-import subprocess
 import threading
 import time
 from collections import deque
@@ -22,7 +21,7 @@ import pytest
 
 from quiesce.replay import callers
 from tests.unit.quiesce.replay.calling import CHAT, echo_server, play, post
-from tests.unit.quiesce.replay.support import in_thread, is_clean, is_marked, is_uncaptured
+from tests.unit.quiesce.replay.support import in_thread, is_clean, is_uncaptured
 
 SHORT_S = 0.02
 
@@ -110,7 +109,7 @@ def in_order(work, last):
 
 @pytest.fixture
 def batcher(server, monkeypatch):
-    monkeypatch.setattr(callers, "GRACE_ROUNDS", 3)
+    monkeypatch.setattr(callers, "GRACE_PAUSES_S", (0.0,))
     batcher = Batcher(server)
     yield batcher
     batcher.is_stopped = True
@@ -130,11 +129,12 @@ async def test_a_polling_batcher_fails_its_starter_and_those_it_serves(
 
     replies = await play(in_order(work, last), server.url, tmp_path, "ab")
     batcher.is_stopped = True
-    assert all(map(is_uncaptured, replies))
+    assert is_uncaptured(replies[0])
+    assert is_uncaptured(replies[1]) or last == "a"
 
 
 @pytest.mark.parametrize("start", ["for", "task"])
-async def test_a_rollout_with_turns_of_its_own_beside_a_batcher_is_marked(
+async def test_a_batcher_fails_its_starter_although_all_have_turns_of_their_own(
     tmp_path, server, batcher, start
 ):
     started = []
@@ -145,59 +145,15 @@ async def test_a_rollout_with_turns_of_its_own_beside_a_batcher_is_marked(
         await chat(server, name)
         await batcher.ask(name)
 
-    starter, other = await play(in_order(work, "b"), server.url, tmp_path, "ab")
+    starter, _ = await play(in_order(work, "b"), server.url, tmp_path, "ab")
     batcher.is_stopped = True
     assert is_uncaptured(starter)
-    assert is_marked(other)
-
-
-@pytest.mark.parametrize("last", "ab")
-@pytest.mark.parametrize("channel", ["queue", "future"])
-async def test_a_batcher_that_ends_before_its_starter_marks_all_it_has_served(
-    tmp_path, server, channel, last
-):
-    requests = asyncio.Queue() if channel == "queue" else deque()
-    started = []
-
-    async def serve():
-        for _ in "ab":
-            if channel == "queue":
-                text, event = await requests.get()
-                await chat(server, text)
-                event.set()
-            else:
-                await until(lambda: requests)
-                text, future = requests.popleft()
-                future.set_result(await chat(server, text))
-
-    async def work(name):
-        await chat(server, name)
-        if name == "a":
-            started.append(asyncio.create_task(serve()))
-        if channel == "queue":
-            requests.put_nowait((name, event := asyncio.Event()))
-            await event.wait()
-        else:
-            requests.append((name, future := asyncio.get_running_loop().create_future()))
-            await future
-
-    assert all(map(is_marked, await play(in_order(work, last), server.url, tmp_path, "ab")))
-
-
-async def test_rollouts_that_await_one_task_are_marked(tmp_path, server):
-    slow = Slow(server)
-
-    async def work(name):
-        await chat(server, name)
-        if slow.tasks:
-            slow.may_call.set()
-        await (slow.tasks[0] if slow.tasks else slow.task())
-
-    assert all(map(is_marked, await play(in_order(work, "b"), server.url, tmp_path, "ab")))
 
 
 @pytest.mark.parametrize("needs_tokens", [True, False])
-async def test_a_health_check_fails_only_a_rollout_without_a_turn(tmp_path, server, needs_tokens):
+async def test_a_call_of_unknown_origin_fails_the_rollouts_beside_it(
+    tmp_path, server, needs_tokens
+):
     both_live = threading.Event()
     check = threading.Thread(target=lambda: both_live.wait() and post(server.url, "ping"))
     check.start()
@@ -209,13 +165,12 @@ async def test_a_health_check_fails_only_a_rollout_without_a_turn(tmp_path, serv
             await chat(server, name)
 
     agent = in_order(work, "b")
-    with_turn, without = await play(agent, server.url, tmp_path, "ab", needs_tokens=needs_tokens)
+    replies = await play(agent, server.url, tmp_path, "ab", needs_tokens=needs_tokens)
     check.join()
-    assert is_marked(with_turn)
-    assert is_uncaptured(without) if needs_tokens else is_marked(without)
+    assert all(map(is_uncaptured if needs_tokens else is_clean, replies))
 
 
-async def test_rollouts_that_share_only_permits_and_scores_are_not_marked(tmp_path, server):
+async def test_rollouts_may_share_permits_and_scores(tmp_path, server):
     semaphore = asyncio.Semaphore(1)
     permits = asyncio.Queue()
     permits.put_nowait(None)
@@ -233,32 +188,6 @@ async def test_rollouts_that_share_only_permits_and_scores_are_not_marked(tmp_pa
 
     agent = in_order(lambda name: asyncio.create_task(body(name)), "a")
     assert all(map(is_clean, await play(agent, server.url, tmp_path, "ab")))
-
-
-@pytest.mark.parametrize("way", ["drops", "returns", "is awaited"])
-async def test_an_item_of_another_rollout_counts_if_a_task_passes_it_on(tmp_path, server, way):
-    records = asyncio.Queue()
-    running = set()
-
-    async def take():
-        item = records.get_nowait()
-        return item if way == "returns" else None
-
-    async def converse():
-        await until(records.qsize)
-        running.add(taking := asyncio.create_task(take()))
-        taking.add_done_callback(running.discard)
-        await (asyncio.wait([taking]) if way == "is awaited" else until(taking.done))
-        await chat(server, "a")
-
-    async def work(name):
-        if name == "a":
-            await asyncio.create_task(converse())
-        else:
-            records.put_nowait(await chat(server, name))
-
-    replies = await play(in_order(work, "b"), server.url, tmp_path, "ab")
-    assert all(map(is_clean if way == "drops" else is_marked, replies))
 
 
 async def test_a_request_to_a_shared_grader_is_no_answer(tmp_path, server):
@@ -287,47 +216,51 @@ async def test_a_request_to_a_shared_grader_is_no_answer(tmp_path, server):
     graders[0].cancel()
 
 
-async def test_a_worker_with_a_queue_of_its_own_may_outlive_its_rollout(tmp_path, server):
+@pytest.mark.parametrize("is_cancelled", [True, False])
+async def test_a_worker_with_turns_must_end_with_its_rollout(tmp_path, server, is_cancelled):
     workers = []
 
-    async def work(name):
+    async def work(_):
         inbox = asyncio.Queue()
 
         async def serve():
             while True:
                 future = await inbox.get()
-                future.set_result(await chat(server, name))
+                future.set_result(await chat(server, "hi"))
 
         workers.append(asyncio.create_task(serve()))
         for _ in range(2):
             inbox.put_nowait(future := asyncio.get_running_loop().create_future())
             await future
+        if is_cancelled:
+            workers[0].cancel()
 
-    assert all(map(is_clean, await play(in_order(work, "b"), server.url, tmp_path, "ab")))
-    for worker in workers:
-        worker.cancel()
+    (reply,) = await play(work, server.url, tmp_path)
+    workers[0].cancel()
+    assert is_clean(reply) if is_cancelled else is_uncaptured(reply)
 
 
-@pytest.mark.parametrize("is_cancelled", [True, False])
-async def test_a_task_that_has_lost_a_race_does_not_fail_its_rollout(
-    tmp_path, server, is_cancelled
-):
+@pytest.mark.parametrize("way", ["one call", "cancelled", "awaited"])
+async def test_a_task_that_has_lost_a_race_does_not_fail_its_rollout(tmp_path, server, way):
     tasks = []
 
     async def lose():
         with contextlib.suppress(httpx.TransportError):
-            await chat(server, "first")
+            if way != "one call":
+                await chat(server, "first")
             await chat(server, "hang")
 
     async def agent(_):
         tasks.append(asyncio.create_task(lose()))
         await until(lambda: ("a", "hang") in server.calls)
-        if is_cancelled:
+        if way == "cancelled":
             tasks[0].cancel()
+        elif way == "awaited":
+            await asyncio.wait(tasks, timeout=SHORT_S)
 
     (reply,) = await play(agent, server.url, tmp_path)
-    assert reply.error is None
-    assert is_cancelled or is_marked(reply)
+    assert is_clean(reply)
+    assert reply.turns == (way != "one call")
 
 
 # -- late replies ----------------------------------------------------------------------------------
@@ -452,7 +385,7 @@ EXPIRING = {
 
 
 @pytest.mark.parametrize("way", EXPIRING)
-async def test_a_reply_after_an_expired_wait_marks_only_its_rollout(tmp_path, server, way):
+async def test_a_reply_after_an_expired_wait_is_a_turn(tmp_path, server, way):
     slow = Slow(server)
 
     async def work(name):
@@ -466,35 +399,8 @@ async def test_a_reply_after_an_expired_wait_marks_only_its_rollout(tmp_path, se
     late, other = await play(in_order(work, "b"), server.url, tmp_path, "ab")
     for pool in slow.tasks if way == "ThreadPool" else ():
         pool.terminate()
-    assert is_marked(late)
-    assert is_clean(other)
-
-
-async def drains_task(slow):
-    await asyncio.wait([task := slow.task()], timeout=SHORT_S)
-    slow.may_call.set()
-    await asyncio.gather(task)
-
-
-def drains_thread(slow):
-    (thread := slow.thread()).join(SHORT_S)
-    slow.may_call.set()
-    thread.join()
-
-
-async def leaves_loser(slow):
-    tasks = slow.task(), asyncio.create_task(chat(slow.server, "quick"))
-    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    slow.may_call.set()
-    await until(tasks[0].done)
-
-
-@pytest.mark.parametrize("wait", [drains_task, blocking(drains_thread), leaves_loser])
-async def test_a_reply_stays_late_if_the_agent_lets_its_subtask_end(tmp_path, server, wait):
-    async def agent(_):
-        await wait(Slow(server))
-
-    assert is_marked(*await play(agent, server.url, tmp_path))
+    assert all(map(is_clean, (late, other)))
+    assert (late.turns, other.turns) == (3 if way == "Future.done" else 2, 1)
 
 
 async def waits_in_rounds(slow):
@@ -507,20 +413,6 @@ async def waits_in_rounds(slow):
     while pending:
         _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
         may_call.set()
-
-
-async def awaits_later(slow):
-    task = slow.task()
-    await asyncio.sleep(SHORT_S)
-    slow.may_call.set()
-    await task
-
-
-async def gathers_later(slow):
-    task = slow.task()
-    await asyncio.sleep(SHORT_S)
-    slow.may_call.set()
-    await asyncio.gather(task)
 
 
 async def has_a_heartbeat(slow):
@@ -536,49 +428,6 @@ async def has_a_heartbeat(slow):
         heartbeat.cancel()
 
 
-def gives_up_in_other_thread(slow):
-    has_replied = threading.Event()
-    other = threading.Thread(target=lambda: (has_replied.wait(SHORT_S), slow.may_call.set()))
-    caller = slow.thread(has_replied.set)
-    other.start()
-    other.join()
-    caller.join()
-
-
-async def gives_up_in_other_task(slow):
-    async def other():
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.Event().wait(), SHORT_S)
-        slow.may_call.set()
-
-    async with asyncio.TaskGroup() as group:
-        group.create_task(slow.call_async())
-        group.create_task(other())
-
-
-def polls_future(slow):
-    future = slow.pool.submit(slow.call)
-    while not future.done():
-        pause(SHORT_S)
-        slow.may_call.set()
-    future.result()
-
-
-def polls_thread(slow):
-    thread = slow.thread()
-    while thread.is_alive():
-        pause(SHORT_S)
-        slow.may_call.set()
-
-
-def polls_queue(slow):
-    slow.thread(partial((results := queue.Queue()).put, 1))
-    while results.empty():
-        pause(SHORT_S)
-        slow.may_call.set()
-    results.get()
-
-
 def in_time(slow):
     slow.may_call.set()
     slow.pool.submit(slow.call).result(600)
@@ -586,74 +435,10 @@ def in_time(slow):
 
 
 @pytest.mark.parametrize("wait", [waits_in_rounds, has_a_heartbeat, in_time])
-async def test_a_reply_that_the_agent_takes_in_the_end_is_not_marked(tmp_path, server, wait):
+async def test_a_reply_that_the_agent_takes_in_the_end_is_a_turn(tmp_path, server, wait):
     reply = await reply_after(wait, server, tmp_path)
     assert is_clean(reply)
     assert reply.turns
-
-
-# -- polling ---------------------------------------------------------------------------------------
-
-
-async def gives_up_on_flag(slow):
-    task = slow.task()
-    for _ in range(2):
-        await asyncio.sleep(SHORT_S)
-    slow.may_call.set()
-    await task
-
-
-async def gives_up_on_task(slow):
-    task = slow.task()
-    await asyncio.sleep(SHORT_S)
-    if not task.done():
-        await chat(slow.server, "instead")
-    slow.may_call.set()
-    await until(task.done)
-    await task
-
-
-def gives_up_on_thread(slow):
-    thread = slow.thread()
-    pause(SHORT_S)
-    if thread.is_alive():
-        post(slow.server.url, "instead")
-    slow.may_call.set()
-    thread.join()
-
-
-def gives_up_on_future(slow):
-    future = slow.pool.submit(slow.call)
-    for _ in range(2):
-        pause(SHORT_S)
-    post(slow.server.url, "instead")
-    slow.may_call.set()
-    future.result()
-
-
-async def polls_task(slow):
-    task = slow.task()
-    for _ in range(2):
-        await asyncio.sleep(SHORT_S)
-    slow.may_call.set()
-    await until(task.done)
-    await task
-    await asyncio.gather(chat(slow.server, "next"))
-
-
-async def staggers_tasks(slow):
-    for _ in range(3):
-        slow.task()
-        await asyncio.sleep(SHORT_S)
-    slow.may_call.set()
-    await asyncio.gather(*slow.tasks)
-
-
-def runs_process_meanwhile(slow):
-    future = slow.pool.submit(slow.call)
-    subprocess.run(["sleep", "0.05"], timeout=600, check=True)
-    slow.may_call.set()
-    future.result()
 
 
 async def reply_after(wait, server, root):
@@ -664,32 +449,6 @@ async def reply_after(wait, server, root):
     return reply
 
 
-@pytest.mark.parametrize(
-    "wait",
-    [
-        gives_up_on_flag,
-        gives_up_on_task,
-        gives_up_on_thread,
-        gives_up_on_future,
-        gives_up_in_other_task,
-        gives_up_in_other_thread,
-        awaits_later,
-        gathers_later,
-        polls_future,
-        polls_thread,
-        polls_queue,
-        polls_task,
-        staggers_tasks,
-    ],
-)
-async def test_a_reply_after_a_timer_has_woken_its_starter_is_late(tmp_path, server, wait):
-    assert is_marked(await reply_after(wait, server, tmp_path))
-
-
-async def test_the_polling_of_subprocess_makes_no_reply_late(tmp_path, server):
-    assert is_clean(await reply_after(runs_process_meanwhile, server, tmp_path))
-
-
 # -- a thread's own event loop ---------------------------------------------------------------------
 
 
@@ -697,31 +456,6 @@ OWN_LOOPS = {
     "job": lambda main: lambda slow: asyncio.run(main(slow)),
     "thread": lambda main: lambda slow: in_thread(lambda: asyncio.run(main(slow))),
 }
-
-
-def then_drains(wait):
-    async def main(slow):
-        with contextlib.suppress(TimeoutError):
-            await wait(slow)
-        slow.may_call.set()
-        await asyncio.gather(*slow.tasks)
-
-    return main
-
-
-LATE_IN_OWN_LOOP = {
-    **{way: then_drains(EXPIRING[way]) for way in ("wait", "shield", "as_completed", "sibling")},
-    "gathered shield": then_drains(lambda slow: asyncio.gather(EXPIRING["shield"](slow))),
-    "polling": gives_up_on_flag,
-    "other task": gives_up_in_other_task,
-    "staggered": staggers_tasks,
-}
-
-
-@pytest.mark.parametrize("where", OWN_LOOPS)
-@pytest.mark.parametrize("way", LATE_IN_OWN_LOOP)
-async def test_a_late_reply_in_a_threads_own_loop_is_marked(tmp_path, server, where, way):
-    assert is_marked(await reply_after(OWN_LOOPS[where](LATE_IN_OWN_LOOP[way]), server, tmp_path))
 
 
 async def retries(slow):
@@ -734,7 +468,7 @@ async def retries(slow):
 
 @pytest.mark.parametrize("where", OWN_LOOPS)
 @pytest.mark.parametrize("main", [retries, waits_in_rounds, has_a_heartbeat])
-async def test_a_timely_reply_in_a_threads_own_loop_is_not_marked(tmp_path, server, where, main):
+async def test_the_tasks_of_a_threads_own_loop_make_turns(tmp_path, server, where, main):
     assert is_clean(await reply_after(OWN_LOOPS[where](main), server, tmp_path))
 
 
@@ -760,13 +494,13 @@ CHANNELS = {
     "thread's future": (
         concurrent.futures.Future,
         lambda it: asyncio.to_thread(it.result),
-        lambda it: True,
+        lambda it: it._condition._waiters,
         lambda it, value: it.set_result(value),
     ),
     "thread's event": (
         threading.Event,
         lambda it: asyncio.to_thread(it.wait),
-        lambda it: True,
+        lambda it: it._cond._waiters,
         lambda it, _: it.set(),
     ),
     "thread's queue": (
@@ -804,14 +538,8 @@ async def lead(server, root, channel, *, has_own_turn, scores=None):
 
 @pytest.mark.parametrize("channel", CHANNELS)
 async def test_a_leader_fails_a_peer_without_a_turn(tmp_path, server, channel):
-    leader, other = await lead(server, tmp_path, channel, has_own_turn=False)
-    assert is_marked(leader)
+    _, other = await lead(server, tmp_path, channel, has_own_turn=False)
     assert is_uncaptured(other)
-
-
-@pytest.mark.parametrize("channel", [name for name in CHANNELS if "event" not in name])
-async def test_a_leader_marks_a_peer_with_turns_of_its_own(tmp_path, server, channel):
-    assert all(map(is_marked, await lead(server, tmp_path, channel, has_own_turn=True)))
 
 
 @pytest.mark.parametrize("channel", CHANNELS)

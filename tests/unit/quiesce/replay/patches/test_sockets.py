@@ -104,7 +104,7 @@ CLIENTS = [
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-async def test_a_client_gets_the_same_as_without_quiesce(tmp_path, server, client, caplog):
+async def test_a_client_gets_the_same_as_without_quiesce(tmp_path, server, client):
     plain = await (
         streams(server.url) if client is streams else asyncio.to_thread(client, server.url)
     )
@@ -113,7 +113,7 @@ async def test_a_client_gets_the_same_as_without_quiesce(tmp_path, server, clien
     (reply,) = await play(lambda _: client(server.url), server.url, tmp_path)
     assert (reply.result, reply.error) == (plain, None)
     assert server.calls == expected
-    assert "An agent loop" not in caplog.text
+    assert not reply.has_effects
 
 
 @pytest.mark.parametrize("client", [polling_socket, streams])
@@ -151,16 +151,15 @@ async def test_a_pooled_connection_serves_whichever_rollout_writes_to_it(tmp_pat
     }
 
 
-async def test_a_model_on_another_host_is_called_over_the_clients_connection(
-    tmp_path, server, caplog
-):
+async def test_a_model_on_another_host_is_called_over_the_clients_connection(tmp_path, server):
     (reply,) = await play(lambda _: one_connection(server.url), "http://policy", tmp_path)
     assert reply.result == ["a", "b"]
     assert server.calls == [(None, "a"), (None, "b")]
-    assert "An agent loop" not in caplog.text
+    assert not reply.has_effects
 
 
-async def test_a_connection_without_a_request_is_noticed(tmp_path, server, caplog):
+async def test_a_connection_without_a_request_is_noticed(tmp_path, server):
     address = server.server_address
-    await play(lambda _: socket.create_connection(address).close(), "http://policy", tmp_path)
-    assert "a connection of its own" in caplog.text
+    agent = lambda _: socket.create_connection(address).close()  # noqa: E731
+    (reply,) = await play(agent, "http://policy", tmp_path)
+    assert reply.has_effects

@@ -65,7 +65,6 @@ class World(GymHarness):
         agent = {
             "call_retries": True,
             "waits_for_start": waits_for_start,
-            "keep_replies": True,
             "unsaved_tools": frozenset({"tools"} if is_unsaved else ()),
         }
         tools = {"codec": None, "mode": mode, "agents_rerun": is_unsaved}

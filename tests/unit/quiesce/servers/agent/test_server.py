@@ -410,7 +410,7 @@ async def test_a_server_that_stays_down_raises_a_connect_error_in_the_loop(tmp_p
 # -- restore ----------------------------------------------------------------------------------
 
 
-async def test_a_loop_that_takes_a_different_path_is_a_replay_mismatch(tmp_path):
+async def test_a_loop_that_takes_a_different_path_gets_no_saved_reply(tmp_path):
     async def other(task, http):
         reply = await http.post("http://policy/v1/chat/completions", json=ASK)
         return reply.status_code
@@ -425,10 +425,9 @@ async def test_a_loop_that_takes_a_different_path_is_a_replay_mismatch(tmp_path)
     for loop in (other, short, in_other_words):
         world = GymHarness(tmp_path, loop)
         await restore_servers(world, snapshot, saved)
-        assert code(await world.start(**CONTINUE)) == (409, wire.REPLAY_MISMATCH)
-        assert world.upstream.asked == []
-        fresh = await world.run(attempt_index=2, incarnation=2)
-        assert (fresh.replayed, fresh.error) == (0, None)
+        reply = await world.run(**CONTINUE)
+        assert (reply.replayed, reply.error) == (0, None)
+        assert reply.turns == len(world.upstream.asked)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,6 @@ import os
 import re
 import threading
 import time
-import uuid
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
 import anyio
@@ -20,10 +19,7 @@ from quiesce import elapsed
 from quiesce.checks import virtual_time
 from quiesce.checks.replay_check import containment
 from quiesce.gym import step
-from quiesce.participants.gym.protocol import wire
-from quiesce.replay import scheduler
 from quiesce.replay.patches import waits
-from tests.gym_world import code
 from tests.unit.quiesce.replay.concurrent_rollouts import (
     CHAT,
     ROLLOUTS,
@@ -204,9 +200,7 @@ def test_rollouts_that_share_a_rate_limiter_continue(tmp_path, agent):
 
     expected, calls = virtual_time.run(play(tmp_path / "calm", new_loop, []))
     crashes = [calls.total() // 2]
-    responses, asked = virtual_time.run(
-        play(tmp_path / "job", new_loop, crashes, keep_replies=True)
-    )
+    responses, asked = virtual_time.run(play(tmp_path / "job", new_loop, crashes))
     assert (results(responses), asked) == (results(expected), calls)
 
 
@@ -228,7 +222,7 @@ def test_rollouts_that_meet_at_a_barrier_continue(tmp_path):
     assert set(asked.values()) == {1}
 
 
-def test_a_changed_request_is_still_a_mismatch(tmp_path):
+def test_a_changed_request_gets_a_new_reply(tmp_path):
     prefixes = iter("ab")
 
     def new_loop():
@@ -236,8 +230,8 @@ def test_a_changed_request_is_still_a_mismatch(tmp_path):
         return lambda task, http: per_call(slots, http, prefix + task["name"])
 
     responses, asked = virtual_time.run(play(tmp_path / "job", new_loop, [6]))
-    assert set(map(code, responses)) == {(409, wire.REPLAY_MISMATCH)}
-    assert asked.total() == 6
+    assert results(responses) == [(f"{'reply to ' * TURNS}b{name}", TURNS) for name in ROLLOUTS]
+    assert asked.total() == 6 + TURNS * len(ROLLOUTS)
 
 
 class Acquired:
@@ -263,7 +257,6 @@ LOCKS = {"lock": threading.Lock, "acquire": Acquired, "polling": PolledByThreads
 @pytest.mark.parametrize("threads", [1, 2])
 @pytest.mark.parametrize("way", ["semaphore", "pool", *LOCKS])
 async def test_threads_that_share_slots_continue_after_a_crash(tmp_path, monkeypatch, way, threads):
-    monkeypatch.setattr(scheduler, "STALL_S", 3600)
     if threads == 2:  # An earlier alarm or replay check leaves these patches in the process.
         monkeypatch.setattr(time, "sleep", containment._shortened_sleep(waits._sleep(time.sleep)))
 
@@ -315,9 +308,8 @@ def test_a_step_that_was_running_at_the_save_runs_after_the_restore(tmp_path, is
     assert sorted(ended) == sorted(asked.elements()) == ROLLOUTS
 
 
-@pytest.mark.parametrize("is_repeatable", [True, False])
-async def test_work_in_a_process_pool_is_replayed_if_its_result_repeats(tmp_path, is_repeatable):
-    work = os.getcwd if is_repeatable else uuid.uuid4
+async def test_work_in_a_process_pool_is_repeated(tmp_path):
+    work = os.getcwd
     lives = iter([asyncio.Event().wait, anyio.lowlevel.checkpoint])
 
     def new_loop():
@@ -333,7 +325,4 @@ async def test_work_in_a_process_pool_is_replayed_if_its_result_repeats(tmp_path
 
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         responses, _ = await play(tmp_path / "job", new_loop, [len(ROLLOUTS)], unit_s=0.005)
-    if is_repeatable:
-        assert results(responses) == [(work(), 1)] * len(ROLLOUTS)
-    else:
-        assert set(map(code, responses)) == {(409, wire.REPLAY_MISMATCH)}
+    assert results(responses) == [(work(), 1)] * len(ROLLOUTS)
