@@ -105,6 +105,8 @@ nav:
           - reference/results.md
       - Agents and tools:
           - reference/replay.md
+          - reference/agent-code.md
+          - reference/steps.md
           - reference/check-loop.md
           - reference/checkpointed.md
           - reference/environments.md

@@ -146,17 +146,19 @@ def end(run: Any, *, has_failed: bool) -> str | None:
     )
 
 
-def note_wake_up(waiter: Any) -> None:
-    """Note that the caller ends a wait of this run, if it works for another one."""
+def note_wake_up(waiter: Any, woken: Subtask | None = None) -> None:
+    """Note that the caller ends a wait of this run's subtask, if it works for another run."""
     waker = CURRENT.get()
     if waker is None or waker is waiter or waiter is None or waiter.over:
         return
     waiter.has_met_peers = waker.has_met_peers = True
     if waiter.loop.is_this_thread():
         waiter.clock.skip_delays_of_peers()
-    is_known = waiter.subtasks.has_called_model or waker.subtasks in waiter.woken_by
-    if not (is_known or _passes_permit()):
+    # A worker in the background, such as a library's logger, shares no data of the agents.
+    is_worker = (woken is not None and woken.worker) or waker.subtasks.executing().worker
+    if not (is_worker or waker.subtasks in waiter.woken_by or _passes_permit()):
         waiter.woken_by += (waker.subtasks,)
+        waiter.shares_data = waker.shares_data = True
 
 
 def _passes_permit() -> bool:

@@ -183,7 +183,9 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         handle = super().call_soon(callback, *args, context=context)
         if scheduler is not None:
             scheduler.note_callback()
-            callers.note_wake_up(scheduler)
+            if CURRENT.get() is not scheduler:
+                task = getattr(callback, "__self__", None)
+                callers.note_wake_up(scheduler, getattr(task, "subtask", None))
         return handle
 
     def call_soon_threadsafe(  # type: ignore[override]

@@ -62,7 +62,7 @@ class TimerScheduler(Protocol):
 
     def fire_timer(self, timer: Timer) -> None: ...
 
-    def note_wait_expired(self, task: Any, *, is_limit: bool) -> None: ...
+    def note_wait_expired(self, *, is_limit: bool) -> None: ...
 
 
 class _ReplayTime(Protocol):
@@ -87,13 +87,11 @@ class Timer(asyncio.TimerHandle):
         when_s = scheduler.clock.read_s() + delay_s
         super().__init__(when_s, callback, args, scheduler.loop, context)
         self._scheduler = scheduler
-        self._task = asyncio.current_task(scheduler.loop)
         self.delay_s = delay_s
         self.number = scheduler.clock.add(self)
 
     def cancel(self) -> None:
         self._scheduler.clock.timers.pop(self.number, None)
-        self._task = None
         super().cancel()
 
     @property
@@ -112,8 +110,7 @@ class Timer(asyncio.TimerHandle):
 
     def fire(self) -> None:
         if self.is_time_limit or self._callback is END_OF_SLEEP:  # type: ignore[attr-defined]
-            self._scheduler.note_wait_expired(self._task, is_limit=self.is_time_limit)
-        self._task = None
+            self._scheduler.note_wait_expired(is_limit=self.is_time_limit)
         run_now(self)
 
 

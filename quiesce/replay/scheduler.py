@@ -94,18 +94,19 @@ class Scheduler(RunState):
         salt: For a rerun, a new seed for the random values that must not recur.
 
     Attributes:
-        woken_by: The runs that have passed it more than a permit before its first model call.
+        woken_by: The runs that have passed it more than a permit.
     """
 
     superseded = False  # set when a successor run takes over this run's history
     has_absent_peers = False  # whether it may wait for runs that this process has yet to replay
     has_met_peers = False  # whether it has woken another run, or been woken by one
+    shares_data = False  # whether more than a permit has passed between them
     has_skipped_step = False  # whether it has taken the outcome of a user's step from its journal
     has_attached_tool = False  # whether it has called a tool whose session outlives a crash
     # After a crash, this replaces it with a rerun. The flag says whether that executes its steps.
     on_rerun: Callable[[str, bool], object] | None = None
     # Called in any thread when a sleep or a time limit ends, with whether it is a limit.
-    on_wait_expired: Callable[[Any, bool], None] | None = None
+    on_wait_expired: Callable[[bool], None] | None = None
     step_marks: StepMarks | None = None  # created at its first step
     environments: Any = None  # its checkpointed objects, once it has any
     abandoned_steps: Sequence[Entry] = ()  # those of the run whose sessions it replaces
@@ -289,10 +290,10 @@ class Scheduler(RunState):
             return self.catch_up.wait_s(at_s, is_at_rest=True)
         return wait_s
 
-    def note_wait_expired(self, task: Any = None, *, is_limit: bool) -> None:
-        """Note that a sleep or a time limit has ended, in this task or else in this thread."""
+    def note_wait_expired(self, *, is_limit: bool) -> None:
+        """Note that a sleep or a time limit has ended. Any thread may call this."""
         if (notify := self.on_wait_expired) is not None:
-            notify(task, is_limit)
+            notify(is_limit)
 
     # -- randomness ------------------------------------------------------------------------------
 

@@ -175,7 +175,7 @@ async def hand_over(task):
 
 
 async def give_up(task):
-    """The last member waits briefly for the others' answers, beside a rollout that works."""
+    """The last member waits briefly for the others' answers."""
     way = task["way"]
     meeting = MEETINGS[way]
 
@@ -189,18 +189,12 @@ async def give_up(task):
     waits = {
         "polling": poll,
         "thread polls": lambda: asyncio.to_thread(lambda: [time.sleep(0.05) for _ in range(40)]),
-        "step polls": step(poll),
-        "step times out": lambda: asyncio.to_thread(step(lambda: meeting.thread_event.wait(1))),
-        "step is cancelled": lambda: asyncio.wait_for(step(wait)(), 1),
-        "step waits": step(wait),
-        "works": lambda: step(asyncio.sleep)(4),
+        "step is cancelled": lambda: asyncio.wait_for(step(wait)(), 2),
     }
-    if way != "step waits":
-        append(task["effects"], way)
+    append(task["effects"], way)
     meeting.answers.append(await chat(f"answer {way} {task['generation']}"))
     if meeting.is_full():
         meeting.event.set()
-        meeting.thread_event.set()
     if task["generation"] == SIZE - 1:
         with contextlib.suppress(TimeoutError):
             await waits[way]()
@@ -216,30 +210,17 @@ async def wait_briefly(task):
         for _ in range(0 if meeting.is_full() else 3):
             await asyncio.sleep(0.01)
 
-    async def back_off():
-        for _ in range(2):
-            await asyncio.sleep(0.01)
-            await chat("again")
-
     waits = {
         "polls": poll,
-        "thread polls": lambda: asyncio.to_thread(lambda: [time.sleep(0.01) for _ in range(3)]),
         "times out": lambda: asyncio.wait_for(meeting.event.wait(), 0.01),
-        "thread times out": lambda: asyncio.to_thread(meeting.thread_event.wait, 0.01),
-        "backs off": back_off,
-        "sleeps in two tasks": lambda: asyncio.gather(asyncio.sleep(0.01), asyncio.sleep(0.02)),
-        "polls beside a step": lambda: asyncio.gather(step(asyncio.sleep)(1), poll()),
+        "no wait": lambda: asyncio.sleep(0),
     }
     meeting.answers.append(await chat(f"answer {way} {task['generation']}"))
     if task["generation"] < SIZE - 1:
         return 0
     with contextlib.suppress(TimeoutError):
         await waits[way]()
-    seen = len(meeting.answers)
-    if way == "polls":  # The others are replayed, but too late.
-        await chat("more")
-        await meeting.by_polling()
-    return seen
+    return len(meeting.answers)
 
 
 async def poll_judge():
@@ -299,34 +280,10 @@ async def arrive_last(task):
         meeting.thread_event.set()
     elif way == "event":
         await meeting.event.wait()
-    elif way == "thread_event":
-        await asyncio.to_thread(meeting.thread_event.wait)
     else:
-        await wait_in_background(meeting.event, way)
+        await asyncio.to_thread(meeting.thread_event.wait)
     await chat(f"rank {way} {task['generation']}")
     return meeting.answers.index(task["generation"])
-
-
-async def wait_in_background(event, way):
-    """Wait for an event through a task that nothing awaits when it is woken."""
-    is_done = asyncio.Event()
-
-    async def relay():
-        await event.wait()
-        if way == "calls":
-            await chat("judge", "judge")
-        elif way == "wakes":
-            is_done.set()
-
-    waiting = asyncio.create_task(relay())
-    if way == "wakes":
-        await is_done.wait()
-        return
-    await chat("answer meanwhile")
-    while not waiting.done():  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
-    if way == "is awaited":
-        await waiting
 
 
 async def write_logs():
@@ -351,11 +308,10 @@ async def log_calls(task):
 
 async def vote(task):
     """Count the group's votes. A request that differs after a step starts the agent again."""
-    name = f"{task['way']} {task['generation']}"
-    meeting = MEETINGS[task["way"]]
+    name = task["generation"]
+    meeting = MEETINGS["votes"]
     meeting.answers.append(step(int)(await chat(f"answer {name}")))
-    if task["way"] == "alone" or not meeting.is_full():
-        await asyncio.sleep(0.5)  # One sleep is no sign of polling.
+    await meeting.by_event()
     await chat(f"process {os.getpid()} {name}")
     await chat(f"rank {name}")
     return len(meeting.answers)
@@ -485,14 +441,13 @@ POOL.put_nowait("a place")
 
 
 async def take_from_pool(task):
-    """Wait briefly for the one shared place, or at an empty queue of its own."""
-    pool = asyncio.Queue() if task.get("is_own") else POOL
+    """Wait briefly for the one shared place."""
     try:
-        place = await asyncio.wait_for(pool.get(), 4)
+        place = await asyncio.wait_for(POOL.get(), 4)
     except TimeoutError:
         return -1
     reward = await chat(task["name"]) + await chat("more")
-    pool.put_nowait(place)
+    POOL.put_nowait(place)
     return reward
 
 

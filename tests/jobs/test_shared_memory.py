@@ -103,8 +103,8 @@ async def test_finished_members_are_replayed_after_a_workers_crash(new_job, mode
     assert not [prompt for prompt, _ in model.repeated if prompt.startswith("answer")]
 
 
-@pytest.mark.parametrize(("unfinished", "tells"), [(1, False), (SIZE, False), (SIZE, True)])
-async def test_members_that_may_arrive_in_another_order_are_marked(
+@pytest.mark.parametrize(("unfinished", "tells"), [(SIZE, False), (SIZE, True)])
+async def test_members_get_different_places_in_whichever_order_they_arrive(
     new_job, model, unfinished, tells
 ):
     ways = ["event", "polling", "thread_event"]
@@ -123,12 +123,11 @@ async def test_members_that_may_arrive_in_another_order_are_marked(
     release(model)
     async with new_job(agent=sharing_agents.arrive) as job:
         groups = await job.play(1, tasks)
-    marked = [sum(rollout.uncertain_session for rollout in group) for group in groups]
-    assert marked == [unfinished] * len(ways)
+    assert list(map(sorted, rewards(groups))) == [list(range(SIZE))] * len(ways)
 
 
-async def test_a_meeting_before_the_crash_marks_a_replay_that_needs_no_wait(new_job, model):
-    tasks = [{"way": way} for way in ("event", "thread_event", "wakes", "calls", "is awaited")]
+async def test_finished_members_arrive_before_a_replay_that_needs_no_wait(new_job, model):
+    tasks = [{"way": way} for way in ("event", "thread_event")]
     agent = sharing_agents.arrive_last
     hold(model, "answer")
     async with new_job(agent=agent) as job:
@@ -143,33 +142,28 @@ async def test_a_meeting_before_the_crash_marks_a_replay_that_needs_no_wait(new_
     release(model)
     async with new_job(agent=agent) as job:
         groups = await job.play(1, tasks)
-    marks = [[rollout.uncertain_session for rollout in group] for group in groups]
-    assert marks == [[False, False, True]] * len(tasks)
+    assert [last for *_, last in rewards(groups)] == [SIZE - 1] * len(tasks)
 
 
-async def test_a_background_worker_that_answers_no_rollout_costs_no_mark(new_job, model):
+async def test_rollouts_that_share_a_background_worker_continue(new_job, model):
     agent = sharing_agents.log_calls
     hold(model, "rank", "")
     await interrupt(new_job(agent=agent), model, lambda job: job.play(1, [{}]), SIZE)
     async with new_job(agent=agent) as job:
         [group] = await job.play(1, [{}])
-    assert [(rollout.reward, rollout.doubtful) for rollout in group] == [(1, False)] * SIZE
+    assert [(rollout.reward, rollout.attempts) for rollout in group] == [(1, 1)] * SIZE
 
 
-async def test_a_group_that_starts_twice_in_one_memory_is_marked_if_it_has_met(new_job, model):
-    tasks = [{"way": "waits"}, {"way": "alone"}]
+async def test_a_group_that_has_met_does_not_start_twice_in_one_memory(new_job, model):
     agent = sharing_agents.vote
     hold(model, "rank", "")
-    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), 2 * SIZE)
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, [{}]), SIZE)
     async with new_job(agent=agent) as job:
-        waits, alone = await job.play(1, tasks)
-    assert max(rollout.reward for rollout in alone) > SIZE  # It has started twice.
-    assert all(rollout.uncertain_session for rollout in waits)
-    assert not any(rollout.uncertain_session for rollout in alone)
+        assert rewards(await job.play(1, [{}])) == [[SIZE] * SIZE]
 
 
 @pytest.mark.parametrize("unfinished", [1, SIZE])
-async def test_rollouts_that_share_only_a_permit_are_not_marked(new_job, model, unfinished):
+async def test_rollouts_that_share_only_a_permit_continue(new_job, model, unfinished):
     tasks = [{"way": way} for way in ("semaphore", "thread", "limiter")]
     agent = sharing_agents.take_turns
     hold(model, "rank", "" if unfinished == SIZE else SIZE - 1)
@@ -177,10 +171,7 @@ async def test_rollouts_that_share_only_a_permit_are_not_marked(new_job, model, 
     async with new_job(agent=agent) as job:
         groups = await job.play(1, tasks)
     assert rewards(groups) == [[1] * SIZE] * len(tasks)
-    *permits, limiter = groups
-    assert not [rollout.task for group in permits for rollout in group if rollout.doubtful]
-    if unfinished == SIZE:  # Nothing tells a limiter's list from one that holds data.
-        assert all(rollout.uncertain_session for rollout in limiter)
+    assert not model.repeated
 
 
 async def test_a_member_that_polls_beside_a_connection_does_not_time_out(new_job, model, port):
@@ -303,7 +294,7 @@ async def test_a_time_limit_that_expires_for_lack_of_a_member_is_not_scored(
     assert (tmp_path / "effects").read_text().count("0") == 2
 
 
-async def test_a_group_that_shares_nothing_keeps_its_results(new_job, model, tmp_path):
+async def test_a_group_starts_over_only_once_for_a_wait_of_its_own(new_job, model, tmp_path):
     tasks = [{"way": way, "effects": str(tmp_path / way)} for way in ("patience", "deadline")]
     agent = sharing_agents.wait_alone
     hold(model, "rank")
@@ -311,51 +302,36 @@ async def test_a_group_that_shares_nothing_keeps_its_results(new_job, model, tmp
     async with new_job(agent=agent) as job:
         groups = await job.play(1, tasks)
     assert rewards(groups) == [[1] * SIZE] * len(tasks)
-    assert [rollout.uncertain_times for rollout in groups[0]] == [False, False, True]
-    assert not model.repeated
+    assert {rollout.attempts for group in groups for rollout in group} == {2}
 
 
-async def test_a_wait_in_a_step_or_beside_work_is_answered_or_marked(new_job, model, tmp_path):
-    in_vain = ["polling", "thread polls", "step polls", "step times out", "step is cancelled"]
-    ways = [*in_vain, "step waits", "works"]
-    tasks = [{"way": way, "effects": str(tmp_path / "effects")} for way in ways]
+@pytest.mark.parametrize("way", ["polling", "thread polls", "step is cancelled"])
+async def test_a_member_that_gives_up_its_wait_starts_its_group_over(new_job, model, tmp_path, way):
+    tasks = [{"way": way, "effects": str(tmp_path / "effects")}]
     agent = sharing_agents.give_up
     hold(model, "answer")
-    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), len(tasks))
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))
     async with new_job(agent=agent, timeout_s=20) as job:
-        groups = await job.play(1, tasks)
-    *ends, waits, works = (last for *_, last in groups)
-    assert [(last.reward, last.doubtful) for last in ends] == [(1, True)] * len(in_vain)
-    assert (waits.reward, works.reward) == (SIZE, 1)
-    assert not works.uncertain_times
-    assert not works.uncertain_session
+        [[*_, last]] = await job.play(1, tasks)
+    assert (last.reward, last.attempts) == (SIZE, 2)
 
 
-async def test_a_short_wait_for_a_finished_member_is_marked(new_job, model):
-    in_vain = ["polls", "thread polls", "times out", "thread times out"]
-    ordinary = ["backs off", "sleeps in two tasks", "polls beside a step"]
-    tasks = [{"way": way} for way in in_vain + ordinary]
+async def test_a_short_wait_finds_what_finished_members_have_shared(new_job, model):
+    tasks = [{"way": way} for way in ("polls", "times out", "no wait")]
     agent = sharing_agents.wait_briefly
     hold(model, "answer")
     await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), len(tasks))
     async with new_job(agent=agent) as job:
-        last = {it.task["way"]: it for *_, it in await job.play(1, tasks)}
-    assert all(last[way].uncertain_session or last[way].reward == SIZE for way in in_vain)
-    assert not [way for way in ordinary if last[way].error or last[way].doubtful]
+        assert rewards(await job.play(1, tasks)) == [[0, 0, SIZE]] * len(tasks)
+    assert not model.repeated
 
 
-@pytest.mark.parametrize(
-    ("way", "limit", "has_effects"),
-    [
-        ("event", "deadlock_s", True),
-        ("thread_event", "deadlock_s", False),
-        ("polling", "stuck_s", True),
-    ],
-)
+@pytest.mark.parametrize(("way", "has_effects"), [("event", True), ("thread_event", False)])
 async def test_a_step_that_waits_for_a_lost_member_starts_its_group_over(
-    new_job, model, tmp_path, *, way, limit, has_effects
+    new_job, model, tmp_path, way, has_effects
 ):
-    tasks = [{"way": way, limit: 1} | ({"effects": str(tmp_path / way)} if has_effects else {})]
+    effects = {"effects": str(tmp_path / way)} if has_effects else {}
+    tasks = [{"way": way, "stuck_s": 1, **effects}]
     agent = sharing_agents.wait_in_step
     hold(model, "answer")
     await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))
@@ -414,7 +390,7 @@ async def test_an_agent_that_hangs_by_itself_still_times_out(new_job, model):
     [
         ("task", None),
         ("thread", "deadlock_s"),
-        ("step", "deadlock_s"),
+        ("step", "stuck_s"),
         ("watchdog", "deadlock_s"),
         ("connection", "stuck_s"),
     ],
@@ -435,19 +411,17 @@ async def test_an_evaluation_that_needs_a_paused_rollout_is_refused(
         assert rewards(await playing) == rewards(await job.evaluate([task]))
 
 
-async def test_an_evaluation_is_refused_for_a_shared_queue_but_not_for_its_own(model, new_job):
+async def test_an_evaluation_that_gives_up_on_a_shared_queue_is_refused(model, new_job):
     task = {"name": "train"}
     hold(model, "train", "")
     async with new_job(agent=sharing_agents.take_from_pool, group_size=1) as job:
         playing = asyncio.create_task(job.play(1, [task]))
         await until(lambda: model.held)
         async with job.engine.paused("evaluation", generations="abort"):
-            [[alone]] = await job.evaluate([task | {"is_own": True}])
             with pytest.raises(JobError, match="paused"):
                 await job.evaluate([task])
         model.release()
         await playing
-    assert alone.reward == -1
 
 
 async def test_an_evaluation_that_times_out_is_refused_unless_it_has_made_a_call(

@@ -8,13 +8,10 @@ in vain, the whole group starts over. An evaluation that waits in vain raises.
 from __future__ import annotations
 
 import asyncio
-import sys
-import traceback
 from collections import OrderedDict
 from collections.abc import Callable
 from contextvars import Context
 from functools import partial
-from threading import Semaphore
 from typing import Any, Literal
 
 from attrs import define, field
@@ -46,7 +43,7 @@ NO_CALL_IN_PAUSE = (
     "may have waited for a paused rollout. Evaluate outside the pause, or share no limit with the "
     "training rollouts."
 )
-_ACQUIRE_CODES = tuple(it.acquire.__code__ for it in (asyncio.Lock, asyncio.Semaphore, Semaphore))
+_ACQUIRE_CODES = asyncio.Lock.acquire.__code__, asyncio.Semaphore.acquire.__code__
 
 
 @define(eq=False)
@@ -58,14 +55,12 @@ class _Wait:
         sleeps: How many sleeps have ended. The first is work, whereas later ones may be polls.
         waited_s: For how long it has done nothing but wait.
         gave_up_after: If it has given up a wait, how many saved calls it had repeated by then.
-        lacked_permit: Whether it has given up a wait for a lock or a semaphore.
     """
 
     calls: int = 0
     sleeps: int = 0
     waited_s: float = 0.0
     gave_up_after: int | None = None
-    lacked_permit: bool = False
 
     def follow(self, run: LoopRun) -> None:
         if self.calls != run.scheduler.calls_made:
@@ -204,17 +199,17 @@ class MemoryWaits:
 
     # -- waits that a run gives up ---------------------------------------------------------------
 
-    def _note_expiry(self, run: LoopRun, task: Any, is_limit: bool) -> None:
+    def _note_expiry(self, run: LoopRun, is_limit: bool) -> None:
         """Note the end of a sleep or a time limit, in any thread."""
         wait = self._runs.get(run)
         if wait is None:
             return
         wait.follow(run)
         wait.sleeps += not is_limit
-        if (self._lacks_member(run) or self._lacks_paused_run(run)) and self._is_waiting(run):
-            wait.lacked_permit |= is_limit and _is_acquiring(task)
-            if (is_limit or wait.sleeps > 1) and wait.waited_s >= MIN_WAIT_S:
-                wait.gave_up_after = run.journal.repeated
+        is_in_vain = self._lacks_member(run) and (is_limit or wait.sleeps > 1)
+        is_in_vain |= is_limit and self._lacks_paused_run(run)
+        if is_in_vain and wait.waited_s >= MIN_WAIT_S and self._is_waiting(run):
+            wait.gave_up_after = run.journal.repeated
 
     def review(self, run: LoopRun, error: RunError | None) -> None:
         """Cancel a run whose code has ended, if a wait that quiesce caused has shaped its end."""
@@ -226,9 +221,9 @@ class MemoryWaits:
         has_called = any(entry.server != STEP for entry in run.journal.record().entries)
         if run.during_pause and is_timeout and not has_called:
             run.cancel(wire.NEEDS_PAUSED, NO_CALL_IN_PAUSE)
-        elif run.during_pause and (wait.lacked_permit or (has_given_up and is_timeout)):
+        elif run.during_pause and has_given_up:
             run.cancel(wire.NEEDS_PAUSED, PAUSED_PEER)
-        elif has_given_up and not run.during_pause:
+        elif has_given_up or (is_timeout and wait.sleeps > 1 and self._lacks_member(run)):
             self._start_over(run.group)
 
     # -- waits that last -------------------------------------------------------------------------
@@ -245,8 +240,11 @@ class MemoryWaits:
         if run.work is None or run.work.done():
             return False
         may_wait_in_step = _is_in_steps(run) and not STEP_HAS_CONNECTED.is_set()
-        if run.is_calling and not (may_wait_in_step and self._lacks_member(run)):
+        lacks_peer = self._lacks_member(run) or self._lacks_paused_run(run)
+        if run.is_calling and not (may_wait_in_step and lacks_peer):
             return False
+        if _is_acquiring(run):
+            return True
         return not (run.scheduler.has_noted(CONNECTION) or run.scheduler.is_working)
 
     def _check(self, passed_s: float) -> None:
@@ -287,6 +285,13 @@ class MemoryWaits:
             # A member that had finished since would show that no other group is needed.
             run.cancel(wire.STILL_STUCK, wire.START_OVER[wire.STILL_STUCK])
 
+    def end_if_shared(self, run: LoopRun) -> bool:
+        """Start a group over, and return True, if a new run would do twice what this has shared."""
+        self.is_damaged |= run.scheduler.has_met_peers
+        if must_end := bool(run.group and run.scheduler.shares_data):
+            self._start_over(run.group)
+        return must_end
+
     def _start_over(self, group: str) -> None:
         """Cancel a group, and those that would each need another restart for the same reason."""
         stuck = (run for run, wait in self._runs.items() if _is_stuck(run, wait))
@@ -306,20 +311,19 @@ def _needs_checks(run: LoopRun) -> bool:
 
 def _is_stuck(run: LoopRun, wait: _Wait) -> bool:
     """Return whether a run waits, and not just for the end of its first sleep."""
-    return wait.waited_s >= MIN_WAIT_S and bool(
-        wait.sleeps or not run.scheduler.clock.is_sleeping()
-    )
+    is_asleep = not wait.sleeps and run.scheduler.clock.is_sleeping()
+    return wait.waited_s >= MIN_WAIT_S and (not is_asleep or _is_acquiring(run))
 
 
 def _is_in_steps(run: LoopRun) -> bool:
     return set(run.in_flight.copy().values()) == {rollout_states.STEP}
 
 
-def _is_acquiring(task: asyncio.Task[Any] | None) -> bool:
-    """Return whether this suspended task, or else this thread, waits for a lock or a semaphore."""
-    awaited: Any = task and task.get_coro()
+def _is_acquiring(run: LoopRun) -> bool:
+    """Return whether the agent's own task waits for a lock or a semaphore."""
+    awaited: Any = run.work and run.work.get_coro()
     while hasattr(awaited, "cr_code"):
         if awaited.cr_code in _ACQUIRE_CODES:
             return True
         awaited = awaited.cr_await
-    return any(frame.f_code in _ACQUIRE_CODES for frame, _ in traceback.walk_stack(sys._getframe()))
+    return False

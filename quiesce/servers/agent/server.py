@@ -279,7 +279,8 @@ class AgentServerCore(RunServer[LoopRun]):
     def _replace(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
         """Let another run take over from one that has diverged, if that can save any turns."""
         plan = run.plan
-        self._waits.is_damaged |= run.scheduler.has_met_peers
+        if self._waits.end_if_shared(run):
+            return
         may_go_back = plan.go_backs_left and not plan.has_new_judge(run.journal)
         if may_go_back and not run.scheduler.may_send.is_set():
             self._go_back(request, run, detail)
@@ -293,10 +294,9 @@ class AgentServerCore(RunServer[LoopRun]):
         self, request: wire.RunRequest, run: LoopRun, reason: str, with_steps: bool
     ) -> None:
         """Replace a run that is about to reach what its lost predecessor has left."""
-        if run.over:
+        if run.over or self._waits.end_if_shared(run):
             return
         log.info("%s runs again, because it %s", run.rollout_id, reason)
-        self._waits.is_damaged |= run.scheduler.has_met_peers
         way: Any = "rerun_with_steps" if with_steps else "replay"  # The journal may need more.
         journal = run.journal.record()
         plan = evolve(run.plan, journal=journal, way=way, sessions="rebuild_on_demand")
