@@ -109,3 +109,18 @@ async def reads_all_streams(task, http):
         async with http.stream("POST", _url(task), json=_body({"prompt": prompt})) as response:
             heard += "".join([word async for word in words_of(response)])
     return {"reward": 1.0, "heard": heard}
+
+
+async def notes_what_it_hears(task, http):
+    """Read until the text is `until`, and append it to a file in which "|" begins each run."""
+    body = _body({"prompt": "go"}) | {"max_tokens": 99} | task.get("options", {})
+    heard = ""
+    with open(task["notes"], "a") as notes:  # noqa: ASYNC230
+        print("|", end="", file=notes, flush=True)
+        async with http.stream("POST", _url(task), json=body) as response:
+            async for word in words_of(response):
+                heard += word
+                print(word, end="", file=notes, flush=True)
+                if heard == task.get("until"):
+                    break
+    return 1.0

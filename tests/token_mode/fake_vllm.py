@@ -53,7 +53,7 @@ class Vllm(httpx.AsyncBaseTransport):
             return {"tokens": list(map(ord, body["prompt"]))}
         if path == f"{CHAT}/render":
             ids = self._prompt(body) + [0] * (self.fault == "prompt")
-            sampling = {name: body[name] for name in ("stop", "max_tokens") if name in body}
+            sampling = {name: body[name] for name in ("stop", "max_tokens", "seed") if name in body}
             rendered = {"token_ids": ids, "sampling_params": sampling}
             return rendered | {"stream": body.get("stream"), "request_id": "a"}
         if not path.endswith("/derender"):

@@ -156,6 +156,9 @@ class ModelsCall:
         versions = tuple(VersionSpan(*span) for span in event.pop("versions", ()))
         return TokenChunk(**event, versions=versions)
 
+    def live_reply(self):
+        return None
+
     async def write_reply(self, send, generated):
         await post(send, "/parse", {"ids": generated.ids}, dict)
         body = json.dumps({"choices": [{"message": {"content": json.dumps(generated.ids)}}]})

@@ -11,7 +11,7 @@ import pytest
 
 import quiesce
 from quiesce.demo.processes import free_ports
-from quiesce.models.apis import api_of
+from quiesce.models.apis import api_of, sse
 from quiesce.servers.policy.tokens.proof import Probe, folded, meaning
 from quiesce.servers.policy.tokens.routes import CHAT, MESSAGES, RESPONSES
 from tests.model_servers.servers import MODEL, Servers, chosen
@@ -138,6 +138,37 @@ async def test_a_job_gets_the_direct_replies_and_their_tokens(tmp_path, family, 
             assert list(row["prompt_token_ids"]) == list(output.prompt_ids), task["name"]
             assert list(row["token_ids"]) == list(output.ids), task["name"]
             assert list(row["logprobs"]) == pytest.approx(output.logprobs), task["name"]
+
+
+async def reads_until(task, http):
+    async with http.stream("POST", f"http://policy{task['path']}", json=task["body"]) as response:
+        async for line in response.aiter_lines():
+            if sse.has_content(line.encode()) and task["seen"] in line:
+                break
+    return 0.0
+
+
+async def test_a_closed_stream_has_the_tokens_of_what_was_read(tmp_path, family, url, vllm):
+    if not has_token_mode():
+        pytest.skip("this release has no token mode")
+    filler = " and so on" * 60
+    calls = f"{family.call}\n{family.call.replace('ls', 'pwd')}"
+    text = f"{family.reasoning}Well{filler}: <b>42</b> is it{filler}\n{calls}{family.ends[1]}"
+    # What the agent stops at, the end of the trained text, and what that must not reach.
+    stops = [("END", "END", "soon"), ("</b>", "</b>", "is it"), (r"\"ls\"", "ls", "pwd")]
+    tasks = [
+        {"path": path, "body": request_for(path, saying(text), stream=True), "seen": seen}
+        | {"has": has, "lacks": lacks}
+        for path in (CHAT, MESSAGES, RESPONSES)
+        for seen, has, lacks in stops
+    ]
+    async with quiesce.Job(tmp_path, agent=reads_until, model=f"{url}/v1") as job:
+        groups = await job.play(1, tasks)
+    for task, [rollout] in zip(tasks, groups, strict=True):
+        response = await post(vllm, "/detokenize", tokens=list(rollout.row["token_ids"]))
+        trained = response.json()["prompt"]
+        assert text.startswith(trained), task
+        assert (task["has"] in trained, task["lacks"] in trained) == (True, False), trained
 
 
 def answered(path, reply, text):

@@ -1,7 +1,7 @@
 """Follows the streams of one run, from their first pieces until their outcomes are recorded (W14).
 
-The agent never gets pieces of two samples. If one is lost midway, a new run takes over, and replays
-the rollout up to that call.
+The agent never gets pieces of two samples. If one ends midway and its server cannot continue it, a
+new run takes over, and replays the rollout up to that call.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from quiesce.replay.other_hosts import OnPiece
 from quiesce.servers.agent.runs import LoopRun
 from quiesce.servers.agent.streams import LiveStream, PiecewiseReply, SavedStream
 from quiesce.servers.hold.gate import GateView
+from quiesce.servers.http import correction
 from quiesce.servers.runs.calls import Outcome
 from quiesce.servers.runs.retries import Retries
 from quiesce.servers.runs.rollout_states import GATE, STATELESS
@@ -102,6 +103,10 @@ class RunStreams:
         if run.recover is None or not (entry.call or entry.number in self._judges):
             return None
         if isinstance(earlier := self.open.get(entry.number), LiveStream):
+            if earlier.reader is not None and earlier.sample_id:
+                request.headers[correction.SAMPLE] = earlier.sample_id
+                earlier.begin_next_try()
+                return earlier.feed
             earlier.stop()
             if earlier.reader is not None:
                 self._count_break(entry, earlier)

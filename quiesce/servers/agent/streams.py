@@ -86,17 +86,21 @@ class PiecewiseReply:
 
 
 class LiveStream(PiecewiseReply):
-    """One try of a call, whose server is still sending.
+    """One sample of a call, whose server is still sending.
 
     Attributes:
         on_taken: Tells the server how much the agent has taken, or None for all of it.
         on_generated: Called when the server begins to wait for that.
         is_taken: Whether `on_taken` has been called.
+        sample_id: The server's name for the sample, if another try can continue it.
     """
 
     on_taken: Callable[[int | None], None]
     on_generated: Callable[[], None]
     is_taken = False
+    sample_id = ""
+    _is_new_try = False
+    _repeated_bytes = 0  # what this try has yet to send again
     _body: bytearray
 
     def __init__(self, run: LoopRun, entry: Entry, *, is_handed_over: bool) -> None:
@@ -124,14 +128,34 @@ class LiveStream(PiecewiseReply):
         self._is_stopped = True
         self._run.scheduler.drop_piece(self._entry.number)
 
+    def begin_next_try(self) -> None:
+        """Expect the same sample again from its start, and hand over only what is new."""
+        self._splitter = sse.EventSplitter()
+        self._blank = b""
+        self._is_withholding = self._is_generated = False
+        self._is_new_try = True
+        self._repeated_bytes = len(self._body)
+
     def _add(self, head: Reply, piece: bytes) -> None:
+        sample_id = dict(head.headers).get(correction.SAMPLE, "")
+        if self._is_new_try:
+            self._is_new_try = self.is_taken = False  # Each try has to be told.
+            self._is_withholding = sample_id != self.sample_id
+            if self.is_closed:
+                self._on_close()
+        elif not self._body:
+            self.sample_id = sample_id
         size = len(self._body)
         for event in () if self._is_stopped else self._splitter.feed(piece):
             if event.endswith(correction.AWAITS_READER):
                 self._is_generated = self._is_withholding = True
                 self.on_generated()
+            if event.endswith(correction.REPLACED):
+                self.sample_id = ""
             self._is_withholding |= bool(_WITHHELD.search(event)) or sse.is_error(event)
-            if not event.strip():  # It may begin a trailer.
+            if self._repeated_bytes:
+                self._repeated_bytes -= len(event)
+            elif not event.strip():  # It may begin a trailer.
                 self._blank += event
             elif self._is_handed_over and not self._is_withholding:
                 self._body += self._blank + event

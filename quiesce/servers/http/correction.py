@@ -19,6 +19,8 @@ HEADER = "x-quiesce-correction"  # marks a request whose sender accepts correcti
 LIVE = "live"  # as its value, on a request and on the response that is sent in that way
 AWAITS_READER = b": x-quiesce-awaits-reader\n\n"
 REPLACED = b": x-quiesce-replaced\n\n"  # ends a live sample that is lost
+# On a live response, names a sample that can continue. On a request, asks for that sample alone.
+SAMPLE = "x-quiesce-sample"
 TAKEN = "x-quiesce-taken"  # with `wire.TAKE`: how many bytes the agent has taken, unless all
 _MARK = f"\n\n: {HEADER} ".encode()
 _HEAD = msgspec.json.Decoder(tuple[int, tuple[tuple[str, str], ...]])
@@ -38,5 +40,5 @@ def apply(stream: Reply) -> Reply:
     try:
         return Reply(*_HEAD.decode(head), body)
     except msgspec.DecodeError:
-        headers = tuple(pair for pair in stream.headers if pair[0] != HEADER)
+        headers = tuple(pair for pair in stream.headers if pair[0] not in (HEADER, SAMPLE))
         return Reply(stream.status, headers, stream.body.replace(AWAITS_READER, b"", 1))

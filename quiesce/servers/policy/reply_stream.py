@@ -17,6 +17,7 @@ class ReplyStream:
         head: The status and headers, or None until the first piece arrives.
         correctable: Whether its readers accept a correction, which replaces the reply (W15).
         is_live: Whether an agent reads the current sample as it arrives.
+        sample_id: Names a live sample that a later attempt of the call can continue.
         taken_bytes: How much of a live stream the agent has taken, once it has said so.
         on_taken: Called when it says so.
         ended: Whether the stream has ended.
@@ -24,6 +25,7 @@ class ReplyStream:
     """
 
     is_live = False
+    sample_id = ""
     _rest_at = 0  # the position of the first piece after `AWAITS_READER`
     taken_bytes: float | None = None
     on_taken: Callable[[], None] | None = None
@@ -46,6 +48,12 @@ class ReplyStream:
             self.head = self.head or head
             self._pieces.append(piece)
             self._notify_readers()
+
+    @property
+    def live_headers(self) -> tuple[tuple[str, str], ...]:
+        """The headers that tell a caller how its agent may read this stream."""
+        sample = ((correction.SAMPLE, self.sample_id),) if self.sample_id else ()
+        return ((correction.HEADER, correction.LIVE), *sample) if self.is_live else ()
 
     def is_replaceable(self) -> bool:
         """Return whether the model call may be retried without corrupting what readers receive.

@@ -385,8 +385,7 @@ class PolicyServerCore(Part[CallLedger]):
             if (head := call.stream.head) is None:  # not streamed
                 return _response_to(request, await _await_reply(call.task), call)
         pieces = _pieces(call, gate, request)
-        if call.stream.is_live:
-            head = evolve(head, headers=(*head.headers, (correction.HEADER, correction.LIVE)))
+        head = evolve(head, headers=(*head.headers, *call.stream.live_headers))
         return _StreamedResponse(call.stream, _with_row(head, call), pieces)
 
     async def _report_work(self, request: Request) -> Response:
@@ -638,9 +637,12 @@ class PolicyServerCore(Part[CallLedger]):
         self, ledger: CallLedger, call: LedgerCall, reply: ModelReply | TokenReply, gate: GateView
     ) -> ModelReply | TokenReply:
         """Wait until the agent has read or closed a live stream, and return what it has taken."""
-        if isinstance(reply, TokenReply) or reply.cut is None or not reply.succeeded:
+        if reply.cut is None:
             return reply
-        reply.check_finished()
+        if isinstance(reply, ModelReply):
+            if not reply.succeeded:
+                return reply
+            reply.check_finished()
         if call.last_version is None and not gate.holds_replies:
             call.last_version = self._updates.current()
         call.waiting_for = "reader"
@@ -649,7 +651,9 @@ class PolicyServerCore(Part[CallLedger]):
         self.gate.wake_drain()
         taken_bytes = await call.stream.until_taken()
         call.waiting_for = "upstream"
-        return reply.cut(taken_bytes)
+        if isinstance(reply, ModelReply):
+            return reply.cut(taken_bytes)
+        return await reply.cut(taken_bytes)
 
     async def _probe(
         self, caller: CallingRun, upstream: Upstream, request: Request, body: bytes

@@ -99,7 +99,7 @@ _OURS = frozenset(
     {
         wire.ROLLOUT, wire.RUN, wire.LINEAGE, wire.CALL, wire.AFTER, correction.HEADER,
         wire.DURING_PAUSE, wire.DIGEST, wire.HOLDS_IMAGES, wire.SAMPLING, weights.HEADER,
-        work.HEADER, wire.PROBE,
+        work.HEADER, wire.PROBE, correction.SAMPLE,
         "x-quiesce-within",  # other releases send it
         "host", "content-length", "keep-alive", *UNCOMPRESSED,
         # The body is forwarded in one piece.

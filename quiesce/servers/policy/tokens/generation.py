@@ -16,9 +16,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import httpx
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 from starlette.requests import Request
 
 from quiesce.fsm.ports.outcome import Refused
@@ -29,6 +30,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.blame import is_turned_away
 from quiesce.participants.gym.protocol.model_routes import generates
 from quiesce.participants.gym.saved.token_progress import CallProgress, PreviousTurn, RolloutTokens
+from quiesce.servers.http import correction
 from quiesce.servers.policy.capture import (
     POLICY_VERSION,
     CallVersions,
@@ -36,13 +38,15 @@ from quiesce.servers.policy.capture import (
     version_spans,
 )
 from quiesce.servers.policy.loop_request import LoopRequest
-from quiesce.servers.policy.model_time import CallTimer, uncharged
+from quiesce.servers.policy.model_time import CallTimer, end_silence, uncharged
 from quiesce.servers.policy.options import TokenMode
 from quiesce.servers.policy.reply_stream import ReplyStream
-from quiesce.servers.policy.response_parser import ABORTED, LINGER_S
+from quiesce.servers.policy.response_parser import ABORTED, LINGER_S, ModelReply
 from quiesce.servers.policy.tokens.detection import detect
 from quiesce.servers.policy.tokens.interface import (
+    Contradicted,
     RenderedCall,
+    ReplyWriting,
     RouteFailed,
     TokenApi,
     TokenChunk,
@@ -50,6 +54,7 @@ from quiesce.servers.policy.tokens.interface import (
     Unsupported,
     WrittenReply,
 )
+from quiesce.servers.policy.tokens.live import HEAD, KEEP_ALIVE_S, LiveSample
 from quiesce.servers.policy.tokens.proof import Differs, proven, serves_chats
 from quiesce.servers.policy.upstream import Upstream, content_of
 from quiesce.util.logs import logger
@@ -64,12 +69,10 @@ DETECT_TIMEOUT_S = 30.0
 PROVE_TIMEOUT_S = 300.0  # Its requests wait in the same queue in which the calls would wait.
 DETECT_EVERY_S = 60.0  # A server without token routes may be replaced by one that has them.
 PROVE_EVERY_S = 3600.0  # If proofs were frequent, one could pass by chance.
-KEEP_ALIVE_S = 1.0
 MAX_LOGGED = 64  # distinct messages, each of which is logged once
 # Request fields that name a session or a run, and those that the prompt's ids already cover.
 _LABELS = ("user", "metadata", "client_metadata", "prompt_cache_key", *IDENTITY_FIELDS)
 _IN_PROMPT = ("system", "instructions")
-_STREAM_HEAD = Reply(200, (("content-type", "text/event-stream"),), b"")
 
 
 @frozen(kw_only=True)
@@ -111,6 +114,17 @@ class CallAttempt:
         progress = self.tokens.progress.get(self.number)
         return progress is not None and bool(progress.ids)
 
+    def check_continues(self, sample: LiveSample | None) -> None:
+        """Raise Refused if the agent has read a part of another sample than this one."""
+        wanted = self.request.headers.get(correction.SAMPLE)
+        if wanted is not None and (sample is None or sample.id != wanted):
+            raise self.lose_stream()
+
+    def lose_stream(self) -> Refused:
+        """Tell the caller that its agent's stream cannot continue, and have it call again."""
+        self.stream.add(HEAD, correction.REPLACED)
+        return Refused(wire.GENERATION_ABORTED, "a stream that its agent has begun to read is lost")
+
     def note_interruption(self) -> None:
         """Record that any new sample for this call is not its first."""
         self.tokens.interrupted.add(self.number)
@@ -142,12 +156,18 @@ class CallAttempt:
 
 @frozen
 class TokenReply:
-    """A finished call. `columns` are those of its capture row that `output` does not determine."""
+    """A finished call.
+
+    Attributes:
+        columns: Those of its capture row that `output` does not determine.
+        cut: For a live stream, returns the reply as far as the agent has taken it.
+    """
 
     reply: Reply
     output: Output
     columns: dict[str, Any]
     is_regenerated: bool
+    cut: Callable[[float], Awaitable[TokenReply | ModelReply]] | None = None
 
 
 class _TurnedAway(Refused):
@@ -167,13 +187,14 @@ class TokenGenerator:
         self._detect_at_s = -math.inf
         self._has_verdict = False  # whether the last check failed without an outage or a timeout
         self._logged = set[str]()
+        self._samples = WeakKeyDictionary[CallProgress, LiveSample]()
 
     @property
     def is_on(self) -> bool:
         """Whether the model server has been found to support token mode."""
         return self._api is not None
 
-    async def generate(self, call: CallAttempt) -> TokenReply | None:
+    async def generate(self, call: CallAttempt) -> TokenReply | ModelReply | None:
         """Generate what the call still lacks, or return None if it has to be forwarded.
 
         Raises:
@@ -193,6 +214,8 @@ class TokenGenerator:
                 f"are, and counted as {FALLBACKS}."
             )
         self._discard(call, NOT_SERVED)
+        call.check_continues(None)
+        call.stream.sample_id = ""
         return None
 
     def count_regeneration(self, tokens: int, reason: str) -> None:
@@ -261,7 +284,9 @@ class TokenGenerator:
             self._log_once(f"Token mode is on for {server}.", logging.INFO)
         return self._api
 
-    async def _generate_if_served(self, api: TokenApi, call: CallAttempt) -> TokenReply:
+    async def _generate_if_served(
+        self, api: TokenApi, call: CallAttempt
+    ) -> TokenReply | ModelReply:
         """Generate, but raise Unsupported if only the token route turns a new call away."""
         try:
             return await self._generate(api, call)
@@ -276,7 +301,7 @@ class TokenGenerator:
                 raise
             raise Unsupported("its token route takes no requests, although chats work") from None
 
-    async def _generate(self, api: TokenApi, call: CallAttempt) -> TokenReply:
+    async def _generate(self, api: TokenApi, call: CallAttempt) -> TokenReply | ModelReply:
         previous = call.tokens.turns.get(call.request.headers.get(wire.ROW, ""))
         path = call.request.scope["path"]
         rendered = await api.render(call.send, path, call.loop_request, previous)
@@ -288,21 +313,77 @@ class TokenGenerator:
         prefix_length, routed_experts = len(progress.ids), None
         if prefix_length >= rendered.max_tokens:
             progress.finish_reason = progress.finish_reason or "length"
+        sample = self._live_sample(call, rendered, progress)
         if not progress.finish_reason:
-            routed_experts = await _generate_rest(call, rendered, progress)
+            routed_experts = await _generate_until_closed(call, rendered, progress, sample)
         generated = TokenChunk(
             progress.ids.tolist(), progress.logprobs.tolist(), progress.finish_reason,
             # The experts of a prefix were recomputed, so they may not be those that sampled it.
             routed_experts=None if prefix_length else routed_experts, details=progress.details,
         )  # fmt: skip
-        written = await _write_reply(call, rendered, generated)
-        if written.memo:
-            sequence = rendered.prompt_ids + progress.ids[: written.length]
-            call.tokens.add_turn(call.row, PreviousTurn(sequence, written.memo))
+        reply: TokenReply | ModelReply
+        if sample is None:
+            written = await _write_reply(call, rendered, generated, rendered)
+            reply = _token_reply(call, rendered, progress, generated, written)
+        else:
+            reply = await self._end_stream(call, rendered, progress, generated, sample)
         self._counts[CALLS] += 1
         if prefix_length:
             self._counts.update({CONTINUED: 1, TOKENS_CONTINUED: prefix_length})
-        return _token_reply(rendered, progress, generated, written)
+        return reply
+
+    def _live_sample(
+        self, call: CallAttempt, rendered: RenderedCall, progress: CallProgress
+    ) -> LiveSample | None:
+        """Send the events that these tokens already have, if the agent reads the call live."""
+        sample = self._samples.get(progress) if call.stream.is_live else None
+        call.check_continues(sample)
+        if sample is None and call.stream.is_live and (reply := rendered.live_reply()):
+            sample = self._samples[progress] = LiveSample(reply)
+        if sample is not None:
+            sample.begin_attempt(call.stream)
+        return sample
+
+    async def _end_stream(
+        self,
+        call: CallAttempt,
+        rendered: RenderedCall,
+        progress: CallProgress,
+        generated: TokenChunk,
+        sample: LiveSample,
+    ) -> TokenReply | ModelReply:
+        """Send a live stream's remaining events but the last, unless its agent has closed it."""
+
+        async def cut(taken_bytes: float) -> TokenReply | ModelReply:
+            count = sample.events_within(taken_bytes)
+            part = await sample.reply.cut(partial(call.send, parses=True), generated.ids, count)
+            if not part.length:
+                return ModelReply(part.reply, call.loop_request.format)
+            # The experts of all tokens are encoded together.
+            tokens = evolve(generated, routed_experts=None)
+            return _token_reply(call, rendered, progress, tokens, part)
+
+        if not progress.finish_reason:
+            return await cut(call.stream.taken_bytes or 0)
+        try:
+            written = await _write_reply(call, rendered, generated, sample.reply)
+        except Contradicted:
+            if call.stream.taken_bytes is not None:
+                return await cut(call.stream.taken_bytes)
+            del self._samples[progress]  # The next attempt writes a new stream of the same tokens.
+            raise call.lose_stream() from None
+        sample.flush(call.stream)
+        reply = _token_reply(call, rendered, progress, generated, written)
+
+        async def as_taken(taken_bytes: float) -> TokenReply | ModelReply:
+            if not sample.has_text_after(taken_bytes):
+                return reply
+            try:
+                return await cut(taken_bytes)
+            except Refused as refusal:  # The call is sent again, and keeps its tokens.
+                raise Refused(wire.GENERATION_ABORTED, refusal.detail) from refusal
+
+        return reply if call.stream.head is None else evolve(reply, cut=as_taken)
 
     def _progress_of(self, call: CallAttempt, rendered: RenderedCall) -> CallProgress:
         """Return the tokens from which this call continues, which may be none."""
@@ -343,12 +424,12 @@ def _is_unavailable(response: httpx.Response) -> bool:
 
 
 async def _write_reply(
-    call: CallAttempt, rendered: RenderedCall, generated: TokenChunk
+    call: CallAttempt, rendered: RenderedCall, generated: TokenChunk, writer: ReplyWriting
 ) -> WrittenReply:
     """Return the reply, which may be an error if the parsers fail on these very tokens."""
     send = partial(call.send, parses=True)
     with suppress(RouteFailed):
-        return await rendered.write_reply(send, generated)
+        return await writer.write_reply(send, generated)
     first_token = TokenChunk(generated.ids[:1], generated.logprobs[:1], "length")
     try:
         await rendered.write_reply(send, first_token)
@@ -357,20 +438,41 @@ async def _write_reply(
             raise Refused(wire.GENERATION_FAILED, f"{call.upstream.name}: {failure}") from None
         raise
     try:
-        return await rendered.write_reply(send, generated)  # The failure may have been transient.
+        return await writer.write_reply(send, generated)  # The failure may have been transient.
     except RouteFailed as failure:
         if failure.status not in (400, 500):
             raise
-        return await rendered.write_unparsable(send, generated, failure)
+        return await writer.write_unparsable(send, generated, failure)
 
 
-async def _generate_rest(call: CallAttempt, rendered: RenderedCall, progress: CallProgress) -> Any:
+async def _generate_until_closed(
+    call: CallAttempt, rendered: RenderedCall, progress: CallProgress, sample: LiveSample | None
+) -> Any:
+    """Run `_generate_rest`, but close its request as soon as the agent closes its stream."""
+    if sample is None:
+        return await _generate_rest(call, rendered, progress, None)
+    try:
+        async with asyncio.timeout(None if call.stream.taken_bytes is None else 0) as scope:
+            call.stream.on_taken = lambda: None if scope.expired() else scope.reschedule(0.0)
+            return await _generate_rest(call, rendered, progress, sample)
+    except TimeoutError:
+        if not scope.expired():
+            raise
+        return None
+    finally:
+        call.stream.on_taken = None
+
+
+async def _generate_rest(
+    call: CallAttempt, rendered: RenderedCall, progress: CallProgress, sample: LiveSample | None
+) -> Any:
     """Add the remaining tokens to `progress` as they arrive, and return their routed experts."""
     first, earlier_spans, start = call.version(), progress.spans, len(progress.ids)
     reported, routed_experts = tuple[VersionSpan, ...](), None
     response = await call.open(*rendered.generate_request(progress.ids.tolist()))
     header = response.headers.get(POLICY_VERSION, "")
-    async with aclosing(response), aclosing(_chunks(call, rendered, response)) as chunks:
+    chunks = _chunks(call, rendered, response, is_live=sample is not None)
+    async with aclosing(response), aclosing(chunks):
         async for chunk in chunks:
             await call.until_unfrozen()
             progress.extend(chunk.ids, chunk.logprobs, chunk.details)
@@ -389,18 +491,20 @@ async def _generate_rest(call: CallAttempt, rendered: RenderedCall, progress: Ca
                 raise Refused(wire.GENERATION_ABORTED, ABORTED)
             progress.finish_reason = progress.finish_reason or chunk.finish_reason
             routed_experts = chunk.routed_experts or routed_experts
+            if sample is not None and not progress.finish_reason:
+                await sample.extend(call.stream, partial(call.send, parses=True), progress.ids)
     if not progress.finish_reason:
         raise Refused(wire.GENERATION_ABORTED, "the stream ended before the generation did")
     return routed_experts
 
 
 async def _chunks(
-    call: CallAttempt, rendered: RenderedCall, response: httpx.Response
+    call: CallAttempt, rendered: RenderedCall, response: httpx.Response, *, is_live: bool
 ) -> AsyncGenerator[TokenChunk]:
     """Yield a generation's chunks until its stream ends or breaks.
 
-    An agent that streams receives comments meanwhile, so that its read timeout does not expire.
-    The finished reply replaces them (W15).
+    A caller that streams, but not live, receives comments meanwhile, so that its read timeout does
+    not expire. The finished reply replaces them (W15).
     """
     if response.status_code == httpx.codes.SERVICE_UNAVAILABLE:
         raise _turned_away(call)
@@ -408,13 +512,15 @@ async def _chunks(
         raise Unsupported(f"generating from tokens returned status {response.status_code}")
     request = call.loop_request
     streams = call.stream.correctable and request.format.streams(request.options or {})
-    call.stream.is_live = False  # The reply is written only once it is complete.
+    call.stream.is_live = is_live
+    if streams:
+        end_silence()
     splitter, keep_alive_at_s, linger_s = sse.EventSplitter(), -math.inf, None
     pieces = response.aiter_bytes()
     while True:
-        if streams and now_s() >= keep_alive_at_s:
+        if streams and not is_live and now_s() >= keep_alive_at_s:
             keep_alive_at_s = now_s() + KEEP_ALIVE_S
-            call.stream.add(_STREAM_HEAD, b":\n\n")
+            call.stream.add(HEAD, b":\n\n")
         try:
             piece = await asyncio.wait_for(anext(pieces), linger_s)
         except (StopAsyncIteration, httpx.TransportError, TimeoutError):
@@ -451,9 +557,17 @@ def _turned_away(call: CallAttempt) -> Refused:
 
 
 def _token_reply(
-    rendered: RenderedCall, progress: CallProgress, generated: TokenChunk, written: WrittenReply
+    call: CallAttempt,
+    rendered: RenderedCall,
+    progress: CallProgress,
+    generated: TokenChunk,
+    written: WrittenReply,
 ) -> TokenReply:
+    """Return the call's outcome, and retain its tokens if the next prompt may extend them."""
     length = written.length
+    if written.memo:
+        sequence = rendered.prompt_ids + progress.ids[:length]
+        call.tokens.add_turn(call.row, PreviousTurn(sequence, written.memo))
     output = Output(
         progress.ids[:length], list(generated.logprobs[:length]), rendered.prompt_ids,
         written.chars, routed_experts=generated.routed_experts,

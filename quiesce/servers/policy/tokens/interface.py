@@ -35,6 +35,10 @@ class RouteFailed(Unsupported):
         self.body = response.content
 
 
+class Contradicted(Exception):
+    """The complete reply does not begin with the text that its stream has sent."""
+
+
 class Send(Protocol):
     """Sends a request to a healthy model server, with the headers of the agent's call."""
 
@@ -83,7 +87,40 @@ class WrittenReply:
     memo: str = ""
 
 
-class RenderedCall(Protocol):
+class ReplyWriting(Protocol):
+    """Turns the tokens of a finished generation into a reply."""
+
+    async def write_reply(self, send: Send, generated: TokenChunk) -> WrittenReply:
+        """Turn all generated tokens into the agent's reply. Raises Unsupported."""
+
+    async def write_unparsable(
+        self, send: Send, generated: TokenChunk, failure: RouteFailed, /
+    ) -> WrittenReply:
+        """Return what a direct call gives if its tokens cause this failure. Raises Unsupported."""
+
+
+class LiveReply(ReplyWriting, Protocol):
+    """The stream of one sample, which an agent reads while it is generated.
+
+    It outlasts the attempts of its call, so each method may be cancelled and called again.
+    `write_reply` returns a reply that begins with `events`, or raises Contradicted.
+    """
+
+    @property
+    def events(self) -> Sequence[bytes]:
+        """The events so far, which only grow. They never include the one that ends the reply."""
+
+    async def extend(self, send: Send, ids: Sequence[int]) -> None:
+        """Add the events for all tokens so far, of which none has ended the generation."""
+
+    def keep_alive(self, ids: Sequence[int]) -> None:
+        """Add an event without text."""
+
+    async def cut(self, send: Send, ids: Sequence[int], count: int) -> WrittenReply:
+        """Return the reply that has the first `count` events, and the fewest tokens for those."""
+
+
+class RenderedCall(ReplyWriting, Protocol):
     """A model call whose prompt has been turned into tokens."""
 
     @property
@@ -107,13 +144,8 @@ class RenderedCall(Protocol):
     def parse_event(self, data: bytes) -> TokenChunk:
         """Return the new tokens in an event's data, which is not `[DONE]`. Raises ValueError."""
 
-    async def write_reply(self, send: Send, generated: TokenChunk) -> WrittenReply:
-        """Turn all generated tokens into the agent's reply. Raises Unsupported."""
-
-    async def write_unparsable(
-        self, send: Send, generated: TokenChunk, failure: RouteFailed, /
-    ) -> WrittenReply:
-        """Return what a direct call gives if its tokens cause this failure. Raises Unsupported."""
+    def live_reply(self) -> LiveReply | None:
+        """Return a new stream for a sample, or None if the reply is not streamed."""
 
 
 class TokenApi(Protocol):

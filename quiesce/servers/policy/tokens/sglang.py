@@ -240,6 +240,9 @@ class SglangCall:
             },
         )
 
+    def live_reply(self) -> None:
+        """Return None, because calls that stream are forwarded."""
+
     async def write_reply(
         self, send: Send, generated: TokenChunk, *, parses_calls: bool = True
     ) -> WrittenReply:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
 import msgspec
-from attrs import define, evolve, frozen
+from attrs import define, evolve, field, frozen
 
 from quiesce.models.apis import api_of
 from quiesce.models.apis.api import DONE, ERROR, VersionSpan
@@ -51,11 +52,14 @@ from quiesce.servers.policy.tokens.routes import (
 from quiesce.servers.policy.tokens.vllm_parser import (
     DERENDER,
     ParsedGeneration,
+    ParsedMessage,
     VllmParser,
     decode,
+    random_id,
 )
+from quiesce.servers.policy.tokens.vllm_stream import VllmStream
 from quiesce.util.json_values import json_of, mapping, mappings
-from quiesce.util.reply import as_unparsable
+from quiesce.util.reply import Reply, as_unparsable
 
 GENERATE = "/inference/v1/generate"
 # Sampling parameters that tell generated tokens from the prompt, or may do so.
@@ -80,6 +84,9 @@ class ReplyWriter(Protocol):
 
     def events(self, request: JsonObject, generation: ParsedGeneration) -> Iterator[Any]:
         """Yield the events of a streamed reply."""
+
+    def keep_alive(self, request: JsonObject, generation: ParsedGeneration, /) -> JsonObject:
+        """Return an event that adds nothing to a streamed reply."""
 
 
 WRITERS: dict[str, ReplyWriter] = {
@@ -291,6 +298,8 @@ class VllmCall:
     _mark: HistoryMark | None
     prompt_ids: array[int]
     max_tokens: int
+    _salt: str = field(init=False, factory=lambda: random_id(""))
+    _created: int = field(init=False, factory=lambda: int(time.time()))
 
     @property
     def _sampling(self) -> Mapping[str, Any]:
@@ -336,21 +345,36 @@ class VllmCall:
             {"stop_reason": choice.stop_reason} if choice.finish_reason else {},
         )
 
+    def live_reply(self) -> VllmStream | None:
+        return VllmStream(self) if self._rendered["stream"] else None
+
     async def write_reply(self, send: Send, generated: TokenChunk) -> WrittenReply:
-        generation = await self._parse(send, generated)
-        writer, api = WRITERS[self._path], api_of(self._path)
+        generation = await self.parse(send, generated)
         if self._rendered["stream"]:
-            events = list(writer.events(self._request, generation))
-            reply, body = stream_reply(events), api.fold_messages(mappings(events))
-        elif self._path == MESSAGES and (problem := vllm_messages.invalid_arguments(generation)):
+            return self.written(generation, stream_reply(self.events(generation)))
+        if self._path == MESSAGES and (problem := vllm_messages.invalid_arguments(generation)):
             return self._error(400, problem, len(generation.ids))
-        else:
-            body = writer.body(self._request, generation)
-            reply = json_reply(body)
+        body = WRITERS[self._path].body(self._request, generation)
+        return self._described(generation, json_reply(body), body)
+
+    def events(self, generation: ParsedGeneration) -> list[Any]:
+        """Return the events of a streamed reply, with a single one for each text."""
+        return list(WRITERS[self._path].events(self._request, generation))
+
+    def keep_alive(self, generation: ParsedGeneration) -> JsonObject:
+        return WRITERS[self._path].keep_alive(self._request, generation)
+
+    def written(self, generation: ParsedGeneration, reply: Reply) -> WrittenReply:
+        """Describe a streamed reply that carries this generation."""
+        body = api_of(self._path).fold_messages(mappings(self.events(generation)))
+        return self._described(generation, reply, body)
+
+    def _described(self, generation: ParsedGeneration, reply: Reply, body: Any) -> WrittenReply:
+        api = api_of(self._path)
         [finish_reason] = api.finish_reasons(body)
         memo = "".join(map(self._mark.memo, api.messages(body))) if self._mark else ""
-        length, chars = len(generation.ids), len(generation.message.text)
-        return WrittenReply(reply, length, finish_reason, chars, memo)
+        chars = len(generation.message.text)
+        return WrittenReply(reply, len(generation.ids), finish_reason, chars, memo)
 
     async def write_unparsable(
         self, _send: Send, generated: TokenChunk, failure: RouteFailed
@@ -371,28 +395,47 @@ class VllmCall:
             reply = json_reply(body, status)
         return WrittenReply(as_unparsable(reply), length, ERROR, 0)
 
-    async def _parse(self, send: Send, generated: TokenChunk) -> ParsedGeneration:
-        api, request = self._api, self._chat_request | {"stream": self._rendered["stream"]}
-        parser = api.parser(send, request, self._sampling, self.prompt_ids)
-        message, length, stop_reason = await parser.parse(generated)
-        ids, cached = generated.ids[:length], generated.details.get("cached_tokens")
+    def parser(self, send: Send) -> VllmParser:
+        request = self._chat_request | {"stream": self._rendered["stream"]}
+        return self._api.parser(send, request, self._sampling, self.prompt_ids)
+
+    def unfinished(self, message: ParsedMessage, ids: Sequence[int]) -> ParsedGeneration:
+        """Return a generation of which only the message and the tokens are known."""
+        api = self._api
         model = self._request.get("model") or api.model
         return ParsedGeneration(
             id=self._rendered["request_id"],
+            salt=self._salt,
+            created=self._created,
             model=api.model if model in api.aliases else model,
             sampling={**self._sampling, "max_tokens": self.max_tokens},
             message=message,
             prompt_ids=self.prompt_ids,
             ids=ids,
+            finish_reason="length",
+            stop_reason=None,
+            cached_tokens=None,
+            reasoning_tokens=None,
+            logprobs=None,
+            routed_experts=None,
+            hides_cuts=api.hides_cuts,
+        )
+
+    async def parse(self, send: Send, generated: TokenChunk) -> ParsedGeneration:
+        parser = self.parser(send)
+        message, length, stop_reason = await parser.parse(generated)
+        ids = generated.ids[:length]
+        cached = generated.details.get("cached_tokens")
+        return evolve(
+            self.unfinished(message, ids),
             finish_reason="stop" if isinstance(stop_reason, str) else generated.finish_reason,
             stop_reason=stop_reason,
             cached_tokens=cached and min(cached, len(self.prompt_ids)),  # It may count a prefix.
             reasoning_tokens=await self._count_reasoning(send, ids, message.reasoning),
             logprobs=await parser.logprobs(ids, generated.logprobs)
-            if request.get("logprobs")
+            if self._chat_request.get("logprobs")
             else None,
             routed_experts=generated.routed_experts,
-            hides_cuts=api.hides_cuts,
         )
 
     async def _count_reasoning(

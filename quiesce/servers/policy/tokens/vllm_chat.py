@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -86,11 +85,18 @@ def events(request: JsonObject, generation: ParsedGeneration) -> Iterator[Any]:
     yield DONE
 
 
+def keep_alive(request: JsonObject, generation: ParsedGeneration) -> JsonObject:
+    first: JsonObject = next(events(request, generation))
+    del first["prompt_token_ids"], first["prompt_text"]
+    first["choices"][0]["delta"] = {}
+    return first
+
+
 def _head(generation: ParsedGeneration, kind: str) -> JsonObject:
     return {
         "id": generation.id,
         "object": kind,
-        "created": int(time.time()),
+        "created": generation.created,
         "model": generation.model,
     }
 

@@ -100,6 +100,10 @@ def events(request: JsonObject, generation: ParsedGeneration) -> Iterator[Any]:
     yield {"type": "message_stop"}
 
 
+def keep_alive(_request: JsonObject, _generation: ParsedGeneration) -> JsonObject:
+    return {"type": "ping"}
+
+
 def _head(generation: ParsedGeneration) -> JsonObject:
     return {"id": generation.id, "type": "message", "role": "assistant", "model": generation.model}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import uuid
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
@@ -62,9 +63,12 @@ class ParsedGeneration:
         stop_reason: The stop string or the stop token, unless that is the end of text.
         logprobs: As in a chat completion, if the agent requested them.
         hides_cuts: See `VllmApi`.
+        salt: Random text from which the ids of its items derive.
     """
 
     id: str
+    salt: str
+    created: int
     model: str
     sampling: Mapping[str, Any]
     message: ParsedMessage
@@ -77,6 +81,17 @@ class ParsedGeneration:
     logprobs: Any
     routed_experts: Any
     hides_cuts: bool
+
+    def item_id(self, prefix: str, index: int = 0) -> str:
+        """Return an id that stays the same while a stream is written."""
+        return prefix + hashlib.sha256(f"{self.salt}{prefix}{index}".encode()).hexdigest()[:16]
+
+
+def message_of(chunks: Sequence[JsonObject]) -> ParsedMessage:
+    """Return the message in these chunks of a streamed chat completion."""
+    message = chat.fold_messages(chunks)["choices"][0]["message"]
+    calls = [ParsedCall(**call) for call in message["tool_calls"] if call["name"]]
+    return ParsedMessage(message["reasoning"], message["content"], calls)
 
 
 async def decode(
@@ -134,14 +149,18 @@ class VllmParser:
             ids = await tokenize(self.send, stop.text_before + (reason if shows_stop else ""))
         is_cut = stop is not None or not ends_in_stop_token
         message = await self._message(ids, is_cut=is_cut)
-        # Special tokens have brackets, so most replies need no further requests.
-        if self.has_parsers and self._skips_special_tokens and {*message.text} & {"<", "["}:
-            text = await self._text(ids)
-            if text != await decode(
-                self.send, ids, skip_special_tokens=False, after=self.prompt_ids
-            ):
-                message = await self._message(await tokenize(self.send, text), is_cut=is_cut)
+        if await self.shows_special_tokens(ids, message):
+            ids = await tokenize(self.send, await self._text(ids))
+            message = await self._message(ids, is_cut=is_cut)
         return message, length, reason
+
+    async def shows_special_tokens(self, ids: Sequence[int], message: ParsedMessage) -> bool:
+        """Return whether the parsers were given special tokens that a direct call would skip."""
+        # Special tokens have brackets, so most replies need no further requests.
+        if not (self.has_parsers and self._skips_special_tokens and {*message.text} & {"<", "["}):
+            return False
+        shown = await decode(self.send, ids, skip_special_tokens=False, after=self.prompt_ids)
+        return shown != await self._text(ids)
 
     async def logprobs(self, ids: Sequence[int], logprobs: Sequence[float | None]) -> Any:
         """Return the `logprobs` of a chat completion, which name each token."""
@@ -196,6 +215,13 @@ class VllmParser:
 
     async def streamed_message(self, ids: Sequence[int]) -> ParsedMessage:
         """Use the streaming parsers, which treat white space and unfinished calls differently."""
+        chunks, _ = await self.stream(ids, None, is_last=True)
+        return message_of(chunks)
+
+    async def stream(
+        self, ids: Sequence[int], state: Any, *, is_last: bool
+    ) -> tuple[list[JsonObject], Any]:
+        """Give the streaming parsers further tokens. Return their chunks and their new state."""
         # Each request replays the earlier ones, so cut only where the next parser takes over.
         cuts = {0, ids.index(self.end_think_id) + 1 if self.end_think_id in ids else 0}
         for position, token in enumerate(ids):
@@ -203,11 +229,15 @@ class VllmParser:
                 cuts |= {position, position + 1}
         starts = sorted(cuts)
         pieces: list[JsonObject] = [{"token_ids": ids[a:b]} for a, b in pairwise(starts)]
-        pieces.append({"token_ids": ids[starts[-1] :], "finish_reason": AS_GIVEN})
+        if is_last:
+            pieces.append({"token_ids": ids[starts[-1] :], "finish_reason": AS_GIVEN})
+        elif starts[-1] < len(ids):
+            pieces.append({"token_ids": ids[starts[-1] :]})
         body: JsonObject = {
             "stream": True,
             "prompt_token_ids": self.prompt_json,
             "chat_request": self.request,
+            "stream_state": state,
         }
         chunks = []
         for piece in pieces:
@@ -215,9 +245,7 @@ class VllmParser:
             parsed = await post(self.send, DERENDER, body, JsonObject)
             body["stream_state"] = parsed["stream_state"]
             chunks.append(parsed["chunk"])
-        message = chat.fold_messages(chunks)["choices"][0]["message"]
-        calls = [ParsedCall(**call) for call in message["tool_calls"] if call["name"]]
-        return ParsedMessage(message["reasoning"], message["content"], calls)
+        return chunks, body["stream_state"]
 
     async def _derender(self, ids: Sequence[int], **fields: Any) -> Mapping[str, Any]:
         choices = [{"index": 0, "token_ids": ids, "finish_reason": AS_GIVEN, **fields}]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,7 +15,6 @@ from quiesce.servers.policy.tokens.routes import (
 from quiesce.servers.policy.tokens.vllm_parser import (
     ParsedCall,
     ParsedGeneration,
-    random_id,
 )
 from quiesce.util.json_values import mapping, mappings
 
@@ -103,6 +101,11 @@ def events(request: JsonObject, generation: ParsedGeneration) -> Iterator[Any]:
     return (event | {"sequence_number": number} for number, event in enumerate(stream))
 
 
+def keep_alive(request: JsonObject, generation: ParsedGeneration) -> JsonObject:
+    head = _head(request, generation)
+    return {"type": "response.in_progress", "response": head, "sequence_number": 0}
+
+
 def _with_nulls(kind: str, fields: JsonObject) -> JsonObject:
     return dict.fromkeys(_OPTIONAL.get(kind, "").split()) | fields
 
@@ -118,7 +121,7 @@ def _head(request: JsonObject, generation: ParsedGeneration) -> JsonObject:
     given, tools = without_nulls(request), mappings(request.get("tools"))
     head = {
         "id": generation.id,
-        "created_at": int(time.time()),
+        "created_at": generation.created,
         "model": generation.model,
         "object": "response",
         "status": "in_progress",
@@ -138,30 +141,32 @@ def _items(request: JsonObject, generation: ParsedGeneration) -> Iterator[JsonOb
     message, tools = generation.message, _tools(request)
     if message.reasoning:
         yield {
-            "id": random_id("rs_"), "type": "reasoning", "summary": [], "encrypted_content": None,
+            "id": generation.item_id("rs_"), "type": "reasoning", "summary": [],
+            "encrypted_content": None,
             "content": [{"type": "reasoning_text", "text": message.reasoning}],
             "status": "completed" if request.get("stream") else None,
         }  # fmt: skip
     if message.content:
         part: JsonObject = {"type": "output_text", "annotations": [], "logprobs": None}
         yield {
-            "id": random_id("msg_"), "type": "message", "role": "assistant", "phase": None,
-            "content": [part | {"text": message.content}], "status": "completed",
+            "id": generation.item_id("msg_"), "type": "message", "role": "assistant",
+            "phase": None, "content": [part | {"text": message.content}], "status": "completed",
         }  # fmt: skip
-    for call in message.calls:
-        yield _with_nulls("call", _call_item(call, tools.get(call.name, {})))
+    for index, call in enumerate(message.calls):
+        yield _with_nulls("call", _call_item(generation, index, tools.get(call.name, {})))
 
 
-def _call_item(call: ParsedCall, tool: JsonObject) -> JsonObject:
+def _call_item(generation: ParsedGeneration, index: int, tool: JsonObject) -> JsonObject:
+    call = generation.message.calls[index]
     item = {"call_id": call.id, "name": tool.get("name", call.name)}
     if tool.get("type") == "custom":
         return item | {
-            "id": random_id("ctc_"),
+            "id": generation.item_id("ctc_", index),
             "type": "custom_tool_call",
             "input": _custom_input(call),
         }
     return item | {
-        "id": random_id("fc_"), "type": "function_call", "status": "completed",
+        "id": generation.item_id("fc_", index), "type": "function_call", "status": "completed",
         "namespace": tool.get("namespace"), "arguments": call.arguments,
     }  # fmt: skip
 
