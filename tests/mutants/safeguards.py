@@ -567,7 +567,7 @@ TOKEN_CAPTURE = (
         file="quiesce/servers/runs/calls.py",
         line="reply = correction.apply(reply)",
         without="pass",
-        test="tests/unit/quiesce/servers/policy/test_transparent.py::test_a_lost_call_is_sent_again_on_a_new_connection",
+        test="tests/unit/quiesce/servers/policy/test_transparent.py::test_a_lost_call_is_sent_again",
     ),
     Safeguard(
         protects="a call that was not a turn does not become one after a restore",

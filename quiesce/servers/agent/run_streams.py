@@ -26,7 +26,7 @@ from quiesce.storage.journal.journal import Entry
 from quiesce.storage.journal.pieces import CUT, piece_times_s, with_piece_times
 from quiesce.util.reply import Reply
 
-MAX_BROKEN_STREAMS = 3  # The agent then gets that reply whole, or its error.
+MAX_BROKEN_STREAMS = 3  # The agent then gets that reply only once it is generated, or its error.
 
 
 class _Calls(Protocol):
@@ -100,7 +100,7 @@ class RunStreams:
     async def begin_try(self, entry: Entry, request: httpx.Request) -> OnPiece | None:
         """Return what gets the pieces of a try. Raises Refused if the agent has read another."""
         run = self._run
-        if run.recover is None or not (entry.call or entry.number in self._judges):
+        if not (entry.call or (run.recover and entry.number in self._judges)):
             return None
         if isinstance(earlier := self.open.get(entry.number), LiveStream):
             if earlier.reader is not None and earlier.sample_id:
@@ -116,7 +116,8 @@ class RunStreams:
         if b"stream" not in request.content and b"stream" not in request.url.raw_path:
             return None
         breaks = self._retries.setback_of(run.rollout_id).broken_streams[entry.digest]
-        stream = LiveStream(run, entry, is_handed_over=breaks < MAX_BROKEN_STREAMS)
+        may_go_back = run.recover is not None and breaks < MAX_BROKEN_STREAMS
+        stream = LiveStream(run, entry, is_handed_over=may_go_back)
         stream.on_taken = partial(self._on_taken, entry)
         stream.on_generated = partial(self._on_generated, entry)
         self.open[entry.number] = stream

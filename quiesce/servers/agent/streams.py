@@ -100,6 +100,7 @@ class LiveStream(PiecewiseReply):
     is_taken = False
     sample_id = ""
     _is_new_try = False
+    _enqueued_bytes = 0
     _repeated_bytes = 0  # what this try has yet to send again
     _body: bytearray
 
@@ -145,7 +146,6 @@ class LiveStream(PiecewiseReply):
                 self._on_close()
         elif not self._body:
             self.sample_id = sample_id
-        size = len(self._body)
         for event in () if self._is_stopped else self._splitter.feed(piece):
             if event.endswith(correction.AWAITS_READER):
                 self._is_generated = self._is_withholding = True
@@ -157,10 +157,11 @@ class LiveStream(PiecewiseReply):
                 self._repeated_bytes -= len(event)
             elif not event.strip():  # It may begin a trailer.
                 self._blank += event
-            elif self._is_handed_over and not self._is_withholding:
+            elif not self._is_withholding:
                 self._body += self._blank + event
                 self._blank = b""
-        if len(self._body) > size:
+        if len(self._body) > self._enqueued_bytes and (self._is_handed_over or self._is_generated):
+            self._enqueued_bytes = len(self._body)
             self._head = head
             self._call.is_read_live = True
             self._run.scheduler.enqueue_piece(self._entry.number, len(self._body), self.release)

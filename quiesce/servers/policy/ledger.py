@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from array import array
+from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -123,6 +124,7 @@ class CallLedger:
         omitted_images: The images that its rows leave to the journal, in case that is lost.
         with_rest: The calls whose streams have a rest that their caller has yet to ask for. A call
             that fails meanwhile leaves `calls`.
+        lost_streams: By call, how many of its live streams have lost their connections.
     """
 
     run: wire.RunId
@@ -137,6 +139,7 @@ class CallLedger:
     replica: int = 0
     omitted_images: dict[str, Any] = field(factory=dict, repr=False)  # only in memory
     with_rest: tuple[LedgerCall, ...] = field(default=(), repr=False)
+    lost_streams: Counter[int] = field(factory=Counter, repr=False)
 
     def begin(self, number: int, call: LedgerCall) -> None:
         """Add a call, replacing any call of a lost run that had the same number."""

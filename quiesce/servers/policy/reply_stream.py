@@ -50,6 +50,11 @@ class ReplyStream:
             self._notify_readers()
 
     @property
+    def has_live_sample(self) -> bool:
+        """Whether a sample has begun for a live reader, who can take a part of no other."""
+        return self.is_live and self.head is not None
+
+    @property
     def live_headers(self) -> tuple[tuple[str, str], ...]:
         """The headers that tell a caller how its agent may read this stream."""
         sample = ((correction.SAMPLE, self.sample_id),) if self.sample_id else ()
@@ -64,7 +69,7 @@ class ReplyStream:
 
     def begin_sample(self) -> None:
         """Note that the bytes of another try follow. A live reader gets those only at the end."""
-        if self.is_live and self.head is not None:
+        if self.has_live_sample:
             self.is_live = False
             self._pieces.append(correction.REPLACED)
 

@@ -170,7 +170,7 @@ async def read(
     if events.is_cut:
         return events.up_to(head, stream.taken_bytes or 0)
     model_reply = await offload_if(events.is_long, partial(events.to_reply, head))
-    if stream.is_live and stream.head is not None:
+    if stream.has_live_sample:
         model_reply = evolve(model_reply, cut=partial(events.as_taken, model_reply))
     if lost is not None and not events.ended:
         raise lost

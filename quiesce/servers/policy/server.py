@@ -92,7 +92,7 @@ from quiesce.servers.policy.tokens.generation import (
 )
 from quiesce.servers.policy.trial_lease import TrialLease
 from quiesce.servers.policy.updates import Freezer, Updates
-from quiesce.servers.policy.upstream import Upstream
+from quiesce.servers.policy.upstream import TRIES, Upstream
 from quiesce.util.json_values import mapping
 from quiesce.util.logs import logger
 from quiesce.util.parsing import check_choice
@@ -760,9 +760,9 @@ class PolicyServerCore(Part[CallLedger]):
                 timer.run_if(True)
                 try:
                     if not loop_request.is_trained:
-                        return await self._forward(attempt, call)
+                        return await self._forward(attempt, ledger, call)
                     reply = await self._generator.generate(attempt)
-                    return reply or await self._forward(attempt, call)
+                    return reply or await self._forward(attempt, ledger, call)
                 finally:
                     timer.run_if(False)
         except Refused as refusal:
@@ -777,7 +777,9 @@ class PolicyServerCore(Part[CallLedger]):
                 raise Refused(wire.GENERATION_ABORTED, refusal.detail) from refusal
             raise
 
-    async def _forward(self, attempt: CallAttempt, call: LedgerCall) -> ModelReply:
+    async def _forward(
+        self, attempt: CallAttempt, ledger: CallLedger, call: LedgerCall
+    ) -> ModelReply:
         """Forward a call to the model server on the agent's own path, without token mode."""
         stream = call.stream
         if self._capture.required and not stream.correctable:
@@ -795,6 +797,13 @@ class PolicyServerCore(Part[CallLedger]):
             if call.last_version is not None:
                 attempt.note_interruption()
                 self._generator.count_regeneration(0, NOT_SERVED)
+            raise
+        except Refused as refusal:
+            if refusal.code == wire.UNREACHABLE and stream.has_live_sample:
+                # The next try is a new call, so that its agent reads that sample live too.
+                ledger.lost_streams[attempt.number] += 1
+                if ledger.lost_streams[attempt.number] % TRIES:
+                    raise Refused(wire.GENERATION_ABORTED, refusal.detail) from refusal
             raise
         if await is_hidden_abort(model_reply, attempt.send, self._is_model_paused):
             attempt.note_interruption()

@@ -353,12 +353,16 @@ class Upstream:
         accepted = self._accepted_level(api.name, _request_kind(options))
         level = accepted.first_level()
         tries = 1
+
+        def may_repeat() -> bool:
+            return stream.is_replaceable() and not stream.has_live_sample
+
         while True:
             sent = with_capture_fields(own, levels[level])
             send = partial(self._send_and_read, request, sent, stream, before_send)
             send = partial(_reporting_loss, send, sent, on_lost)
             try:
-                model_reply = await self._with_retries(send, stream.is_replaceable)
+                model_reply = await self._with_retries(send, may_repeat)
             except httpx.RequestError as error:
                 raise _unreachable(error) from error
             if not sent.added or model_reply.is_unparsable or not stream.is_replaceable():

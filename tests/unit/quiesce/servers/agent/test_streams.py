@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections.abc import AsyncIterator
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.servers.agent.calls import response_of
+from quiesce.servers.agent.run_streams import MAX_BROKEN_STREAMS
 from quiesce.util.reply import Reply
 from tests.gym_world import GymHarness, code, drain, fence, lines, prepare, release, until
 from tests.streaming import (
@@ -209,6 +211,16 @@ def test_a_stream_that_the_loop_closes_early_is_recorded_as_far_as_it_has_read(t
     play(tmp_path, main, listen_to_one_word)
 
 
+def test_a_loop_that_cannot_be_replayed_reads_only_a_sample_that_is_complete(tmp_path):
+    async def main(world, model):
+        model.will_say("x", end=["break"])
+        model.will_say("a", "b")
+        reply = await world.run(task={})
+        assert (HEARD, world.sink.rows[reply.rows[0]]["token_ids"]) == (["a"], [0])
+
+    play(tmp_path, main, listen_to_one_word, agent={"mode": "restart_only"})
+
+
 def test_a_stream_that_keeps_breaking_ends_in_an_error(tmp_path):
     async def main(world, model):
         run = asyncio.create_task(world.run(task={"turns": 1}))
@@ -219,9 +231,35 @@ def test_a_stream_that_keeps_breaking_ends_in_an_error(tmp_path):
         model.say("break")
         reply = await run
         assert ("502" in reply.error, reply.rows) == (True, ())
-        assert HEARD == ["a"]
+        assert "".join(HEARD) in ("a", "ab", "abb")
 
     play(tmp_path, main, listen)
+
+
+@pytest.mark.parametrize(
+    ("breaks", "end"),
+    [(1, ["break"]), (MAX_BROKEN_STREAMS, [chunk("", 9, finish_reason="abort"), DONE, None])],
+)
+def test_a_reply_that_replaces_broken_ones_is_recorded_as_far_as_it_is_read(tmp_path, breaks, end):
+    async def listen_until_b(_task, http):
+        async with contextlib.aclosing(chat(http, [])) as words:
+            async for word in words:
+                HEARD.append(word)
+                if word == "b":
+                    break
+
+    async def main(world, model):
+        model.script = [[chunk("x", 9)]] * breaks
+        model.will_say("a", "b", "c")
+        run = asyncio.create_task(world.run(task={}))
+        for count in range(1, breaks + 1):
+            await until(lambda count=count: HEARD.count("x") == count)
+            model.say(*end)
+        [row] = (await run).rows
+        assert "".join(HEARD) == "x" * breaks + "ab"
+        assert world.sink.rows[row]["token_ids"] == [0, 1]
+
+    play(tmp_path, main, listen_until_b)
 
 
 def test_the_stream_of_a_retired_run_is_abandoned(tmp_path):

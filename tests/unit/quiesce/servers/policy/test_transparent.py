@@ -165,10 +165,15 @@ LOSSES = {
 
 
 @pytest.mark.parametrize("loss", LOSSES.values(), ids=LOSSES)
-async def test_a_lost_call_is_sent_again_on_a_new_connection(tmp_path, caplog, loss):
+async def test_a_lost_call_is_sent_again(tmp_path, loss):
     job = TransparencyHarness(tmp_path, after(loss(), loss()))
     [heard] = await job.hears(STREAMED)
     assert (heard.content, job.column()) == (stripped("hi") + DONE, [[7]])
+
+
+async def test_a_call_that_is_lost_before_its_reply_gets_a_new_connection(tmp_path, caplog):
+    job = TransparencyHarness(tmp_path, after(LOST, LOST))
+    await job.hears(STREAMED)
     assert [sent.extensions[NEW_CONNECTION] for sent in job.requests] == [False, True, True]
     assert caplog.text.count("Lost a connection to") == 1
 
