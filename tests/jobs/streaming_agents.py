@@ -122,5 +122,7 @@ async def notes_what_it_hears(task, http):
                 heard += word
                 print(word, end="", file=notes, flush=True)
                 if heard == task.get("until"):
+                    while "gate" in task and not os.path.exists(task["gate"]):  # noqa: ASYNC110, ASYNC240
+                        await asyncio.sleep(0.05)
                     break
     return 1.0

@@ -157,6 +157,17 @@ async def test_a_stream_continues_on_new_weights_after_an_aborting_update(harnes
     assert list(rollout.row["span_lengths"]) == [len(GROUPS[0]), len(TEXT) - len(GROUPS[0])]
 
 
+async def test_a_close_between_two_tries_reaches_the_next_one(harness, tmp_path):
+    harness.model.faults = ["stall", "stall"]
+    gate = tmp_path / "gate"
+    playing = await harness.play_until_heard(until=GROUPS[0], gate=str(gate))
+    async with harness.job.new_weights(generations="abort", step=0):
+        await until(lambda: not harness.model.open_requests)
+        gate.touch()
+        await asyncio.sleep(0.5)
+    assert [trained_text(await playing)] == harness.heard == [GROUPS[0]]
+
+
 async def test_a_stream_that_cannot_continue_is_not_spliced_with_the_next_sample(harness):
     harness.model.faults = ["abort"]
     playing = await harness.play_until_heard(options={"seed": 1})
