@@ -234,16 +234,17 @@ class Replay:
         """Deliver an event once its time has come, but fire the timers before it first."""
         event = self._left[position]
         at_s = self._time_of(event)
+        # One piece may stand for many, between which no timer has fired.
+        is_merged = position > 0 and self._events[position - 1].key == event.key
         # The saved run may have set a limit slightly later than this one has.
-        if self._is_timer_before(at_s - EPSILON_S, MIN_GAP_S):
+        if not is_merged and self._is_timer_before(at_s - EPSILON_S, MIN_GAP_S):
             self._fire_in_time()
             return
         shown_s = (event.at_us + event.ahead_us) / 1e6
         wait_s = self._run.wait_s(shown_s)
         if not (self._run.catch_up.ignores_clocks or self._run.is_at_rest):
-            wait_s = max(
-                wait_s, min(at_s, self._latest_s) - self.now_s()
-            )  # Its threads need that time too.
+            # Its threads need that time too.
+            wait_s = max(wait_s, min(at_s, self._latest_s) - self.now_s())
         if self._paces(wait_s):
             return
         del self._left[position]

@@ -472,6 +472,8 @@ class Scheduler(RunState):
 
     def fire_timer(self, timer: Timer) -> None:
         if not self._is_frozen:
+            if self.replay is None and not self.over and self.journal.ends_with_piece:
+                self._record(TIME, 0)  # This keeps the pieces on either side apart.
             timer.fire()
             self.mark_active()
 

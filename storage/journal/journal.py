@@ -833,6 +833,10 @@ class Journal:
         """Note that a replay has got past this many saved events."""
         self.delivered = max(self.delivered, count)
 
+    @property
+    def ends_with_piece(self) -> bool:
+        return bool(self._events) and self._events[-1].kind == PIECE
+
     def record_event(self, event: Event) -> None:
         """Record a new event. Of consecutive pieces, only the first and the last are kept."""
         before = self._events[-2:] if event.kind == PIECE else ()

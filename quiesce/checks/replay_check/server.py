@@ -93,6 +93,7 @@ class ReplayRun(LoopRun):
     Attributes:
         stop: Why it was stopped, or None if the loop ran to its end.
         describe_call: While a call is being issued, a function that describes it.
+        new_call: The first call that the journal lacks, which a concurrent run may make early.
     """
 
     scheduler: DryScheduler
@@ -103,6 +104,7 @@ class ReplayRun(LoopRun):
         self.history, self.names = history, SavedNames(history.journal)
         self.stop: Stop | None = None
         self.describe_call: Callable[[], IssuedCall] | None = None
+        self.new_call: IssuedCall | None = None
         self.scheduler.jobs = self.jobs = DryJobs(self.scheduler, self.names)
         self.scheduler.on_unrepeatable = partial(self.halt, UNREPEATABLE)
         self.scheduler.on_overdue = partial(self.halt, TIMED_OUT, "")
@@ -130,7 +132,7 @@ class ReplayRun(LoopRun):
         self.stop = Stop(
             outcome, detail, where,
             matched_calls=min(journal.issued, len(self.history.journal.entries)),
-            unmatched_call=self.describe_call() if self.describe_call else None,
+            unmatched_call=self.describe_call() if self.describe_call else self.new_call,
             awaited=replay.awaited if (replay := self.scheduler.replay) else None,
             ended=work is not None and work.done(),
         )  # fmt: skip
@@ -215,8 +217,10 @@ class ReplayTransport(JournalTransport):
         run.describe_call = describe_call
         try:
             entry = issue()
-            if run.history.finished and entry.number > len(run.history.journal.entries):
-                run.halt(DIVERGES)
+            if entry.number > len(run.history.journal.entries):
+                run.new_call = run.new_call or describe_call()
+                if run.history.finished:
+                    run.halt(DIVERGES)
             return entry
         finally:
             run.describe_call = None

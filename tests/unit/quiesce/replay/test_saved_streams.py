@@ -87,6 +87,22 @@ def test_a_stream_that_fell_silent_is_given_up_again(tmp_path, kind):
     assert played.reply.result == played.tokens == [0, 1, 2, *range(200, 200 + WORDS)]
 
 
+def test_a_limit_that_expired_between_two_pieces_expires_again(tmp_path):
+    async def agent(http, life):
+        seen = []
+        async with words_in_reply(http, "stall") as words:
+            while "" not in seen:
+                word = asyncio.ensure_future(anext(words, ""))
+                while not (await asyncio.wait([word], timeout=600))[0]:
+                    seen.append("silence")
+                seen.append(word.result())
+        return seen, await read(http, seen)
+
+    played = Streamed(tmp_path, agent, 1012.5, kind=None)
+    assert played.reply.result[0] == [*"012", "silence", *"3456789", ""]
+    assert "ran_again" not in played.reply.resumptions
+
+
 @KINDS
 @pytest.mark.parametrize("counts", [(4, 2), (4, 6), (WORDS + 1, 4)])
 def test_a_reply_that_is_read_otherwise_after_a_crash_is_replaced(tmp_path, kind, counts):

@@ -139,7 +139,7 @@ async def test_the_verdict_matches_a_real_restore(
     assert verdict.outcome == ("diverges" if cause else "goes_on")
     assert GRADED == []
     reply = await loops.restored(changed(**change), folder, reports)
-    assert bool(verdict) == (reply is not None)
+    assert bool(verdict) == (reply is not None and "ran_again" not in reply.resumptions)
     if not verdict:
         reply = await loops.restored(changed(**change), folder, reports, go_back=True)
         assert reply.replayed == verdict.kept_turns
