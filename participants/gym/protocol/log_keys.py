@@ -12,6 +12,7 @@ LOGGED_FACT = "logged"  # A snapshot has this fact of Gym if its servers have wr
 # The keys of a line's tag.
 HOME = "home"  # the name by which a session's replica is chosen, if that is not its rollout's
 HAS_RESULT = "has_result"  # It is a result from an earlier release, in place of a journal.
+SLOW = "slow"  # why its rollout would catch up in real time, or "". Older journals lack the key.
 
 
 def journal_key(rollout_id: str, run: int) -> str:
