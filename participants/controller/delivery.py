@@ -23,7 +23,7 @@ from quiesce.util.logs import logger
 _log = logger("quiesce.pump")
 # A run that is refused with one of these codes can never finish.
 LOST = wire.LOST | SURELY_LOST | {wire.NO_CONTINUATION, wire.REPLAY_MISMATCH, ROWS_MISSING}
-LOST |= {wire.RESTART_ONLY, wire.STUCK, wire.STILL_STUCK}
+LOST |= {wire.RESTART_ONLY, wire.STILL_STUCK, *wire.GROUP_START_OVERS}
 # Sending the same run again would not help with these.
 FINAL = frozenset({wire.TOO_LARGE, NOT_FORKABLE, wire.NEEDS_REPAIR, wire.WITHHELD})
 FINAL |= {wire.NEEDS_PAUSED}

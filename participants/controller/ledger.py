@@ -457,12 +457,38 @@ class RolloutLedger:
         self._change(table.DISCARD, evolve(entry.restarted(reason, counted=False), rows=entry.rows))
 
     def restart_member(
-        self, permit: MutationPermit, rollout_id: str, reason: str, rows: tuple[str, ...]
+        self,
+        permit: MutationPermit,
+        rollout_id: str,
+        reason: str,
+        rows: tuple[str, ...],
+        *,
+        counted: bool = False,
     ) -> None:
-        """Start a rollout over along with its group, however far it is, without counting that."""
+        """Start a rollout over along with its group, however far it is."""
         permit.check("start_over")
         entry = self._entries[rollout_id]
-        self._change(table.DISCARD, evolve(entry.restarted(reason, counted=False), rows=rows))
+        self._change(table.DISCARD, evolve(entry.restarted(reason, counted=counted), rows=rows))
+
+    def run_again(
+        self,
+        permit: MutationPermit,
+        rollout_id: str,
+        reason: str,
+        reused_rows: Collection[str],
+        *,
+        counted: bool,
+    ) -> None:
+        """Like `restart_member`, but keep the history, whose replies the next run reuses."""
+        permit.check("start_over")
+        entry = self._entries[rollout_id]
+        again = evolve(
+            entry.next_run("recovery"),
+            reason=reason,
+            start_overs=entry.start_overs + counted,
+            rows=tuple(key for key in entry.rows if key not in reused_rows),
+        )
+        self._change(table.DISCARD, again)
 
     def recover(self, permit: MutationPermit, rollout_id: str, server: str) -> None:
         """Schedule the next run on `server` with the same history, after a server was lost."""

@@ -53,6 +53,7 @@ TRAIN_MISSING = "its training row is missing"
 ROWS_DAMAGED = "its stored tokens are damaged"
 NO_SAMPLE = "it had no sample that could be scored"
 NO_TOKENS = "its replies lacked the tokens that the model server now gives"
+DOUBTFUL = "an earlier release has marked it as doubtful"
 UNUSABLE_ROWS = (ROWS_DAMAGED, NO_SAMPLE, NO_TOKENS)
 OTHER_PROMPTS = "other_prompts"  # A group was dropped because its prompt will not be used again.
 ROWS_MISSING = (CAPTURE_MISSING, TRAIN_MISSING)

@@ -291,6 +291,8 @@ class Job:
             code=CodeVersion(code.sources, self._runtime.root),
             rescore=rescoring,
             failed_reward=FailedReward(_finite_or_none("failed_reward", failed_reward)),
+            fast_restore=bool(agent_options.get("fast_restore"))
+            or not agent_options.get("sources", True),
             gives_tokens=partial(gives_tokens, model, api_key),
         )
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
@@ -785,13 +787,15 @@ class Job:
                 await source.tasks.forget_rejections(source.rl)
             why = "the job goes back" if self._has_gone_back else "fresh_rollouts is set"
             await source.redraw(source.rl.waiting_groups(), why)
+        await source.rl.start_doubtful_over(source.rl.ledger.unclaimed())
         if self._has_gone_back:
             await engine.save_in_turn()  # The next start could not tell that this one went back.
             await self._positions.remove_after(self._step)
         if restored.anchor is None or not await self._positions.read(self._step):
             await self._positions.write(self._step, source.rl)
         if restored.anchor is not None:
-            report_restart(runtime.root, self._step, source.rl.ledger)
+            slow = await source.rl.slow_reasons(source.rl.ledger.unfinished_entries())
+            report_restart(runtime.root, self._step, source.rl.ledger, slow)
         marked = sum(map(source.rl.old_code.is_marked, source.rl.ledger.entries()))
         if marked and self._settings.rescore is None:
             log.warning(

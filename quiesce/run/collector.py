@@ -143,6 +143,7 @@ class ResultCollector(ResultSink):
                 archive=runtime.root / archive.FOLDER,
                 trained=settings.trained(),
                 code=self.code,
+                fast_restore=settings.fast_restore,
             ),
         )
         self._tasks = tasks
@@ -159,6 +160,7 @@ class ResultCollector(ResultSink):
         """Play all tasks that have no results. Call it after the restore."""
         self._results = results
         await self._drop_stale_groups()
+        await self.rl.start_doubtful_over(self.rl.ledger.unclaimed())
         self._tasks.mark_in_progress(entry.prompt for entry in self.rl.ledger.entries())
         self._restored = set(self.continuing(results))
         open_groups = 2 * concurrency + MIN_TASKS_ONCE_WORKING

@@ -21,6 +21,8 @@ from quiesce.jobs.errors import JobError
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
+from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.reporting.notices import describe_slow
 from quiesce.participants.gym.protocol import forecast
 from quiesce.run import results_file
 from quiesce.run.agent_errors import AgentErrors, without_secrets
@@ -278,7 +280,7 @@ class BatchRun:
                 await scanning
                 left = (scan.total or 0) + extra - self.summary.tasks
                 self._capacity.check(left * self._settings.samples)
-            await self._report_start(len(collector.continuing(results)))
+            await self._report_start(collector.rl, collector.continuing(results))
             with self._write_summary_on_exit(collector):
                 async with self._retention.running(collector.rl.archive):
                     await self._collect(engine, collector, results, scan, scanning)
@@ -383,8 +385,9 @@ class BatchRun:
         if path.exists() and (size := path.stat().st_size) >= LONG_READ_BYTES:
             log.info("Checking %d MB of earlier results against the task file.", size // 10**6)
 
-    async def _report_start(self, unfinished: int) -> None:
+    async def _report_start(self, rl: JobController, continuing: Collection[str]) -> None:
         """Log how many tasks are finished and how many rollouts continue, if resuming."""
+        unfinished = len(continuing)
         if not (self.summary.tasks or unfinished):
             return
         outcomes = (await self._runtime.forecast()).get(forecast.FACT, {})
@@ -392,10 +395,12 @@ class BatchRun:
             kinds.get(forecast.TERMINAL, {}).get("rollouts", 0) for kinds in outcomes.values()
         )
         behind = min(behind, unfinished)
+        slow = await rl.slow_reasons(filter(None, map(rl.ledger.get, continuing)))
         log.info(
-            "Resuming: %d tasks are finished, and %d rollouts continue from their saved turns.",
+            "Resuming: %d tasks are finished, and %d rollouts continue from their saved turns.%s",
             self.summary.tasks,
             unfinished - behind,
+            describe_slow(slow, "--fast-restore"),
         )
         if behind:
             log.info("%d more go back to their sandbox's last save point, or to its start.", behind)

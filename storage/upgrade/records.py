@@ -16,10 +16,9 @@ _UNKNOWN_MODEL = "(unknown)"  # An empty name would mean that the agent has name
 _MODEL_COLUMNS = {"model": _UNKNOWN_MODEL, "sampling": "{}", "logprobs_mode": ""}
 _END_COLUMNS = {"end": "result", "error": "", "attempts": 1, "resampled": 0, "clock_lag_s": 0}
 _RESULT_MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back", "server_error")
-_ROW_MARKS = (
-    *("restored", "recovered", "handed_off", "forked", *_RESULT_MARKS),
-    *("uncertain_turns", "uncertain_times", "uncertain_session"),
-)
+# Releases up to 0.4.0 gave these to the journals and rows of samples that may be wrong.
+DOUBT_MARKS = ("uncertain_turns", "uncertain_times", "uncertain_session")
+_ROW_MARKS = ("restored", "recovered", "handed_off", "forked", *_RESULT_MARKS, *DOUBT_MARKS)
 _RESULT_COLUMNS = {
     "end": "",
     "attempts": 1,

@@ -219,8 +219,13 @@ def check_results(folder: Path, recording: Recording, model: Model, *, has_step_
         _check_archive(folder / "job", rollouts)
     if has_step_log:
         _check_step_log(folder / "job", rollouts)
+    marks = ["uncertain_turns_at", "uncertain_times_at", "uncertain_session_at"]
+    doubtful = {row["group"] for row in recording.rows.values() if any(map(row.get, marks))}
     for name, row in recording.rows.items():
-        assert {column: rollouts[name]["row"][column] for column in row} == row
+        # The groups of doubtful rows have started over, but with the same replies.
+        columns = ("token_ids", "logprobs", "reward") if row.get("group") in doubtful else row
+        assert [rollouts[name]["row"][it] for it in columns] == [row[it] for it in columns]
+    assert not any(one.get("row", {}).get(mark) for one in rollouts.values() for mark in marks)
     for task in read_lines(folder / "tasks.jsonl"):
         for generation, turns in enumerate(task["turns"]):
             rollout = rollouts.pop(f"{task['name']}/{generation}")

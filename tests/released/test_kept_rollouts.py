@@ -42,7 +42,7 @@ def test_kept_and_unfinished_rollouts_of_a_job_are_read_completely(archive, tmp_
 
 @pytest.mark.parametrize("archive", kept("jobs/marked.*"), ids=named)
 def test_a_recording_has_marked_rows(archive, tmp_path):
-    """Continuing the job checks that its finished rows are as they were recorded."""
+    """Continuing the job checks that the doubtful row starts over, and that the other stays."""
     unpack(archive, tmp_path)
     rows = Recording.read(tmp_path).rows
     assert rows["ChangedInput/0"]["uncertain_session_at"]

@@ -118,6 +118,9 @@ NEEDS_PARTNERS = "needs_partners"
 NEEDS_PEERS = "needs_peers"
 STUCK = "stuck"  # its whole group has to start over
 STILL_STUCK = "still_stuck"  # that has not helped, so the rollout is given up
+SPLIT_GROUP = "split_group"  # its group starts over with its logged replies
+UNLOGGED_CHANGE = "unlogged_change"  # likewise; raised in the trainer
+GROUP_START_OVERS = frozenset({STUCK, SPLIT_GROUP, UNLOGGED_CHANGE})
 NEEDS_PAUSED = "needs_paused"  # an evaluation waits for a rollout that its pause holds
 WAITED_IN_VAIN = frozenset({STUCK, STILL_STUCK, NEEDS_PAUSED})
 NO_CAPACITY = "no_capacity"  # an environment cannot begin another session yet
@@ -202,6 +205,8 @@ START_OVER = {
     SERVER_AWAY: "a server that it calls did not answer for a minute",
     STUCK: "its group waited in memory for something that a crash had taken away",
     STILL_STUCK: "it waits in memory for a rollout of another group that cannot be replayed",
+    SPLIT_GROUP: "a crash made it repeat a call without its siblings, and the tool did not answer",
+    UNLOGGED_CHANGE: "a crash may have lost a change to its session by a call without a rollout",
     BAD_STATE: "a server could not save its state; see that server's log",
     NO_CONTINUATION: "its agent server restarted after the restore and lost it",
 }

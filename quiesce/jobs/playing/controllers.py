@@ -36,6 +36,7 @@ from quiesce.jobs.playing.logged_journals import LoggedJournals
 from quiesce.jobs.playing.old_code import OldCode
 from quiesce.jobs.playing.pacing import Pacer
 from quiesce.jobs.playing.sent_mark import SentMark
+from quiesce.jobs.playing.start_overs import start_over_with_replies
 from quiesce.jobs.reporting.discards import Discards
 from quiesce.jobs.reporting.step_log import DISCARDED_REASONS, LoggedRollout
 from quiesce.jobs.reporting.step_metrics import Durations
@@ -53,6 +54,7 @@ from quiesce.participants.controller.logged_runs import logged_runs
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import (
+    DOUBTFUL,
     GAVE_UP,
     ROWS_DAMAGED,
     ControllerState,
@@ -71,10 +73,13 @@ from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason, error_in
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint
+from quiesce.participants.histories.history import History
+from quiesce.servers.runs.slow_restores import SlowReason
 from quiesce.storage.journal.values import encode_task
+from quiesce.storage.upgrade.records import DOUBT_MARKS
 from quiesce.util import strict
 from quiesce.util.daemons import to_daemon
-from quiesce.util.logs import logger
+from quiesce.util.logs import counted, logger
 
 log = logger("quiesce.job")
 
@@ -94,6 +99,7 @@ class ControllerSettings:
             ahead of the snapshot after a crash between the two.
         code: The version of the agent's code. Snapshots record it too.
         rescore: Gives new results to the restored rollouts, before any row is read.
+        fast_restore: Whether the workers give restored rollouts their replies at once.
         gives_tokens: Finds out whether the server of this model returns what training needs.
     """
 
@@ -110,6 +116,7 @@ class ControllerSettings:
     code: CodeVersion | None = None
     rescore: Callable[[JobController], Awaitable[None]] | None = None
     failed_reward: FailedReward = field(factory=FailedReward)
+    fast_restore: bool = False
     gives_tokens: Callable[[str], Awaitable[bool | None]] | None = None
 
 
@@ -335,6 +342,7 @@ class JobController(RlController):
         self.finished_journals: FinishedJournals | None = None
         self._start_overs = Counter[str]()
         self._starting_over = asyncio.Lock()  # The members of a group get stuck together.
+        self._waits_for_reply: dict[str, asyncio.Timeout] = {}  # by rollout
         self._pacers = defaultdict[tuple[str, DispatchGate], Pacer](Pacer)
         self._open_gate = DispatchGate()
         self._open_gate.open()
@@ -429,6 +437,28 @@ class JobController(RlController):
         return list(filter(None, map(self.ledger.get, side.siblings)))
 
     async def run_rollout(self, server: str, request: RunRequest) -> RunReply:
+        """Send a run and return its reply, unless its group has to start over meanwhile."""
+        name = request.rollout_id
+        self._check_sessions(request)
+        try:
+            async with asyncio.timeout(None) as limit:
+                self._waits_for_reply[name] = limit
+                reply = await self._send_run(server, request)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise Refused(wire.STALE_ATTEMPT, f"The group of {name} starts over.") from None
+        finally:
+            self._waits_for_reply.pop(name, None)
+        self._check_sessions(request)  # A run may rebuild a session without being sent again.
+        return reply
+
+    def _check_sessions(self, request: RunRequest) -> None:
+        history = request.rollout_id, request.lineage
+        if self._journals is not None and history in self._journals.lacking_changes:
+            raise Refused(wire.UNLOGGED_CHANGE, describe_reason(wire.UNLOGGED_CHANGE))
+
+    async def _send_run(self, server: str, request: RunRequest) -> RunReply:
         """Send a run, and the finished rollouts that its server requests for it."""
         if self.log is not None:
             await self.log.flush()
@@ -500,11 +530,86 @@ class JobController(RlController):
                 lost = self._without_shared_rows(rows[other.rollout_id], [other]) - {*other.rows}
                 self.costs.started_over(wire.STUCK, len(lost), await count_tokens(self.plane, lost))
 
+    async def _start_over_with_replies(self, entry: LedgerEntry, reason: str) -> bool:
+        """Start a rollout over with its group, and return False if its run has been replaced.
+
+        Alone it might call a judge, or wait in memory, for siblings that are past that point.
+        """
+        assert self._journals is not None
+        name = entry.rollout_id
+        async with self._starting_over, self.mutation("start_over") as permit:
+            now = self.ledger.get(name)
+            if now is None or now.is_closed or now.attempt_index != entry.attempt_index:
+                return False
+            members = self._members(now)
+            finished = [member.rollout_id for member in members if member.needs_row]
+            await self._source.to_play_again(self, finished)  # Only their rows may have the task.
+            blamed = name if reason == wire.SPLIT_GROUP else ""  # Its call may cause the crashes.
+            names = [member.rollout_id for member in members]
+            await start_over_with_replies(
+                self,
+                self._journals,
+                permit,
+                names,
+                reason,
+                blamed=blamed,
+                history_of=self._history_of,
+            )
+            self.old_code.forget(names)
+            for member in members:
+                other = member.rollout_id
+                self._journals.lacking_changes.discard((other, member.lineage))
+                if self._restored_runs.get(other) == member.attempt_index:
+                    self._restored_runs[other] += 1
+                if limit := self._waits_for_reply.pop(other, None):
+                    limit.reschedule(0.0)
+        return True
+
+    async def _history_of(self, entry: LedgerEntry) -> History | None:
+        if entry.unfinished and self._journals is not None:
+            return await self._journals.history_of(entry)
+        if self.finished_journals is None or entry.reason == MASKED:
+            return None
+        recording = self.old_code.recording_of(entry)
+        return await to_daemon(self.finished_journals.history_of, recording, self.ledger)
+
+    async def start_doubtful_over(self, entries: Iterable[LedgerEntry]) -> None:
+        """Start the groups over in which one of these restored rollouts may be wrong."""
+        if (journals := self._journals) is None:
+            return
+        begun = [entry for entry in entries if not entry.starts_fresh]
+        finished = [entry.row_key for entry in begun if entry.state == "sealed"]
+        columns = [f"{mark}_at" for mark in DOUBT_MARKS]
+        stored = await self.text_columns(TRAIN, finished, "rollout", *columns)
+        rows = {row["rollout"]: row for row in stored}
+        groups = Counter[str]()
+        for entry in begun:
+            row = self.old_code.current_row(entry, rows.get(entry.rollout_id, {}))
+            if any(map(row.get, columns)) or await journals.is_doubtful(entry):
+                reason = DOUBTFUL
+            elif (entry.rollout_id, entry.lineage) in journals.lacking_changes:
+                reason = wire.UNLOGGED_CHANGE
+            else:
+                continue
+            if await self._start_over_with_replies(entry, reason):
+                groups[reason] += 1
+        for reason, count in groups.items():
+            log.warning(
+                "Starting over %s, with the logged replies of the model. Each has a rollout that "
+                "may be wrong, because %s.",
+                counted(count, "group"),
+                describe_reason(reason),
+            )
+
+    async def slow_reasons(self, entries: Iterable[LedgerEntry]) -> Counter[SlowReason]:
+        """Count the restored rollouts among these that will catch up in real time."""
+        if self._journals is None or self.settings.fast_restore:
+            return Counter()
+        return Counter(filter(None, [await self._journals.slow_reason(it) for it in entries]))
+
     def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
         columns = {**super()._extra_columns(entry, reply), **end_columns(reply, entry)}
         self.old_code.note_finished(entry, reply)
-        if self._journals is not None:
-            columns |= self._journals.doubt_columns(entry, reply)
         if reasons := self.discards.finish_reasons(entry):
             columns[DISCARDED_REASONS] = json.dumps(reasons)
         return {**columns, **self._source.columns(entry)}
@@ -607,13 +712,20 @@ class JobController(RlController):
     async def start_over(self, request: RunRequest, reason: str, *, counted: bool = True) -> None:
         """Start a rollout over, and warn of the 1st, 10th, 100th and so on for each reason."""
         before = self.in_flight(request)
-        if reason == wire.STUCK:
-            await self._start_group_over(request, counted=counted)
-        else:
-            await super().start_over(request, reason, counted=counted)
-        after = self.ledger.get(request.rollout_id)
-        if before is None or after is None or after.lineage == before.lineage:
+        if before is None:
             return
+        may_retry = reason == wire.SPLIT_GROUP and before.start_overs < self.max_start_overs
+        if self._journals is not None and (may_retry or reason == wire.UNLOGGED_CHANGE):
+            if not await self._start_over_with_replies(before, reason):
+                return
+        else:
+            if reason == wire.STUCK:
+                await self._start_group_over(request, counted=counted)
+            else:
+                await super().start_over(request, reason, counted=counted)
+            after = self.ledger.get(request.rollout_id)
+            if after is None or after.lineage == before.lineage:
+                return
         self._start_overs[reason] += 1
         count = self._start_overs[reason]
         if str(count).rstrip("0") == "1":

@@ -29,14 +29,22 @@ from quiesce.participants.gym.protocol.log_keys import (
     HAS_RESULT,
     HOME,
     SESSION,
+    SLOW,
     journal_key,
     session_key,
     unlogged_change_key,
 )
-from quiesce.participants.gym.protocol.wire import UNCERTAIN_SESSION, RunReply, RunRequest
+from quiesce.participants.gym.protocol.wire import RunRequest
+from quiesce.participants.gym.saved.agents import SavedRun, read_logged_run
+from quiesce.participants.gym.saved.logged_results import read_logged_result
+from quiesce.participants.histories.history import History
 from quiesce.participants.histories.logged_blobs import send_blobs
+from quiesce.servers.runs.journal_log import JournalChain
+from quiesce.servers.runs.slow_restores import SlowReason, slow_reason
 from quiesce.storage.journal.blobs import digests_in
+from quiesce.storage.journal.journal import Resumption
 from quiesce.storage.parts.shared_log import id_of
+from quiesce.storage.upgrade.records import DOUBT_MARKS
 from quiesce.storage.upgrade.server_parts import LogRecord
 
 BATCH_CHARS = 1 << 20  # of the sessions that are sent to a tool together
@@ -44,10 +52,16 @@ BLOBS_IN_FLIGHT = 4  # limits the trainer's memory while many programs are recov
 
 
 class LoggedJournals:
-    """The journals and tool sessions in a job's row log, which unfinished rollouts need."""
+    """The journals and tool sessions in a job's row log, which unfinished rollouts need.
+
+    Attributes:
+        lacking_changes: The histories, as rollout and lineage, whose sessions a server has loaded
+            although they may lack a change.
+    """
 
     def __init__(self, plane: LogDataPlane) -> None:
         self._plane = plane
+        self.lacking_changes: set[tuple[str, int]] = set()
         self._blobs_in_flight = asyncio.Semaphore(BLOBS_IN_FLIGHT)
 
     @property
@@ -97,18 +111,49 @@ class LoggedJournals:
 
         await self._plane.import_lines(lines())
 
-    def doubt_columns(self, entry: LedgerEntry, reply: RunReply) -> dict[str, list[int]]:
-        """Mark each crash of a rollout whose logged session may have lacked a change."""
-        key = unlogged_change_key(entry.rollout_id, entry.lineage)
-        if key not in self._plane.index.rows[JOURNAL]:
-            return {}
-        kinds = "restored", "recovered", UNCERTAIN_SESSION
-        turns = {turn for kind in kinds for turn in reply.resumptions.get(kind, ())}
-        return {f"{UNCERTAIN_SESSION}_at": sorted(turns)}
+    async def history_of(self, entry: LedgerEntry) -> History | None:
+        """Return an unfinished rollout's journal, unless it is a program's or is unreadable."""
+        with contextlib.suppress(OSError, RowsDamaged, ValueError):
+            await self._plane.catch_up()
+            key = self.key_of(entry)
+            _, lines = self._lines_of(key or "")
+            if not lines or any(line.summary.key != key for line in lines):  # a save point
+                return None
+            records = list(map(json.loads, (await self._plane.journal_text(lines)).split("\n")))
+            if (result := read_logged_result(records)) is None:
+                record = read_logged_run(records, entry.rollout_id).record()
+            else:  # It may have no journal, but always has its marks.
+                marks = (Resumption(kind, result.reply.turns) for kind in result.reply.resumptions)
+                record = History.of_reply(result.reply).journal
+                record = evolve(record, resumptions=record.resumptions or tuple(marks))
+            return History(rollout_id=entry.rollout_id, journal=record)
+        return None
+
+    async def write(self, run: SavedRun) -> None:
+        """Log the journal from which this run is to begin."""
+        chain = JournalChain(journal_key(run.rollout_id, run.run.attempt_index))
+        await self._plane.import_lines(map(chain.next_line, [run]))
+
+    async def is_doubtful(self, entry: LedgerEntry) -> bool:
+        """Return whether an earlier release has marked an unfinished rollout's journal."""
+        if SLOW in self._tag_of(self.key_of(entry) or ""):  # This release has written it.
+            return False
+        history = await self.history_of(entry)
+        resumptions = history.journal.resumptions if history else ()
+        return any(each.kind in DOUBT_MARKS for each in resumptions)
+
+    async def slow_reason(self, entry: LedgerEntry) -> SlowReason | None:
+        """Return why an unfinished rollout will catch up in real time, if it will."""
+        tag = self._tag_of(self.key_of(entry) or "")
+        if SLOW in tag:
+            return SlowReason(tag[SLOW]) if tag[SLOW] else None
+        history = None if HAS_RESULT in tag else await self.history_of(entry)
+        return slow_reason(history.journal) if history else None
 
     def keep_only(self, entries: Collection[LedgerEntry]) -> None:
         """Forget all but the newest journals and the sessions of these rollouts."""
         index = self._plane.index
+        self.lacking_changes &= {(it.rollout_id, it.lineage) for it in entries}
         sessions = {session_key(it.rollout_id, it.lineage, "") for it in entries}
         for key in index.rows[JOURNAL].keys() - set(map(self.key_of, entries)):
             if key.partition(SESSION)[0] + SESSION not in sessions:
@@ -125,6 +170,8 @@ class LoggedJournals:
             key = session_key(entry.rollout_id, entry.lineage, service)
             if not is_wanted(self._tag_of(key).get(HOME) or entry.rollout_id):
                 continue
+            if unlogged_change_key(entry.rollout_id, entry.lineage) in self.journal_keys:
+                self.lacking_changes.add((entry.rollout_id, entry.lineage))
             async for text in self._texts_of(key):
                 if batch and len(batch) + len(text) > BATCH_CHARS:
                     yield batch

@@ -54,7 +54,7 @@ from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.protocol.weights import pause_id
-from quiesce.participants.gym.protocol.wire import NEEDS_PAUSED, STUCK
+from quiesce.participants.gym.protocol.wire import GROUP_START_OVERS, NEEDS_PAUSED
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.histories.runner import new_rollout_id
@@ -350,6 +350,7 @@ class SideRollouts:
 
     async def _run(self, pump: JobPump, ids: Sequence[str], shared: Mapping[str, Row]) -> None:
         rl = self._rl
+        await rl.start_doubtful_over(filter(None, map(rl.ledger.get, ids)))
         servers = await rl.agents()
         copies: dict[str, Row] = {}
         async with rl.mutation("draw") as permit:
@@ -437,11 +438,13 @@ class _SidePump(JobPump):
         super().__init__(rl, concurrency=concurrency, max_open_groups=1)
         self._samples = sum(member.description == members[0].description for member in members)
         self._changes = ChangeNotifier()
-        self._remaining = dict.fromkeys(
-            name for name in ids if (entry := rl.ledger.get(name)) is None or entry.unfinished
-        )
+        self._remaining = dict[str, None]()
         self._slots = slots
         self._slot_owners: set[str] = set()
+
+    async def run(self, groups: Collection[str] | None = None) -> None:
+        self._remaining = dict.fromkeys(filter(self.rl.ledger.is_unfinished, groups or ()))
+        await super().run(groups)
 
     @property
     def refusal(self) -> Refused | None:
@@ -473,7 +476,7 @@ class _SidePump(JobPump):
     def _free_slot(self, rollout_id: str) -> None:
         if not self.rl.ledger.is_unfinished(rollout_id):
             del self._remaining[rollout_id]
-        elif (entry := self.rl.ledger.get(rollout_id)) and entry.reason == STUCK:
+        elif (entry := self.rl.ledger.get(rollout_id)) and entry.reason in GROUP_START_OVERS:
             siblings = self.rl.side_tasks[rollout_id].siblings
             self._remaining.update(dict.fromkeys(filter(self.rl.ledger.is_unfinished, siblings)))
         self._release_shared_slot(rollout_id)

@@ -4,18 +4,38 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections import Counter
 from pathlib import Path
 from types import TracebackType
 
 from quiesce.participants.controller.ledger import RolloutLedger
+from quiesce.servers.runs.slow_restores import SlowReason
 from quiesce.util.logs import counted, logger, plain
 
 log = logger("quiesce.job")
 
 _FOLDER = "_quiesce_folder"  # an attribute of the error with which a job's block has ended
+_SLOW_REASONS = {
+    SlowReason.CONNECTION: "with a connection that is not logged",
+    SlowReason.REPEATED_CALLS: "with steps or tool calls that run again",
+    SlowReason.PROCESS: "with a live process",
+    SlowReason.THREAD: "with a thread or task that works beside model calls",
+    SlowReason.OWN_WORK: "with computations or commands that run again",
+}
 
 
-def report_restart(root: Path, step: int, ledger: RolloutLedger) -> None:
+def describe_slow(slow: Counter[SlowReason], option: str) -> str:
+    """Return what a restart's line adds about slow rollouts. `option` turns on `fast_restore`."""
+    if not slow:
+        return ""
+    reasons = ", ".join(f"{count:,} {_SLOW_REASONS[why]}" for why, count in slow.most_common())
+    text = f" {slow.total():,} will catch up in real time: {reasons}."
+    if slow.keys() - {SlowReason.OWN_WORK}:
+        text += f" If your rewards ignore time, {option} skips their waits for the model."
+    return text
+
+
+def report_restart(root: Path, step: int, ledger: RolloutLedger, slow: Counter[SlowReason]) -> None:
     """Log what a restore has brought back. It is printed if the trainer has not set up logging."""
     entries = [entry for entry in ledger.entries() if not (entry.is_closed or entry.starts_fresh)]
     unfinished = sum(entry.unfinished and entry.expect != "finished" for entry in entries)
@@ -23,6 +43,7 @@ def report_restart(root: Path, step: int, ledger: RolloutLedger) -> None:
         f"Continuing {root} after step {step}, with {len(entries) - unfinished:,} finished and "
         f"{counted(unfinished, 'unfinished rollout')}."
     )
+    line += describe_slow(slow, 'agent_options={"fast_restore": True}')
     if log.hasHandlers():
         log.info("%s", line)
     elif log.level <= logging.INFO:

@@ -163,8 +163,8 @@ class SessionLog:
             self._has_warned = True
             log.warning(
                 "The tool %s got a call without the header %s, and could not export all sessions "
-                "before the response. A crash may lose what such calls change, so it marks those "
-                "rollouts `uncertain_session`. Pass that header on, or list the path in `reads`.",
+                "before the response. A crash may lose what such calls change, so those groups "
+                "would start over. Pass that header on, or list the path in `reads`.",
                 self._service,
                 wire.ROLLOUT,
             )

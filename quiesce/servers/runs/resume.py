@@ -88,9 +88,12 @@ def recovered_state(
 ) -> Saved | None:
     """Return the newest state from which a recovery can continue, or None if there is none.
 
-    It prefers this server's own state, then the write-ahead journal, and then the snapshot (L6).
+    It prefers this server's own state, unless a later run has logged another, then the write-ahead
+    journal, and then the snapshot (L6).
     """
     own = state.suspended_state if isinstance(state, ServerRun) else state
+    if own and logged and logged.run.attempt_index > own.run.attempt_index:
+        own = None
     best_first: Iterable[Saved | None] = (
         (own, in_snapshot)
         if isinstance(in_snapshot, RetainedResult)
