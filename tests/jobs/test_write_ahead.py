@@ -186,22 +186,6 @@ async def test_a_change_by_a_call_without_a_rollout_survives(model, tmp_path, co
     assert not any(one.doubtful for group in groups for one in group)
 
 
-@pytest.mark.sampled(2)
-@pytest.mark.parametrize("then", ["no crash", "crash", "save and crash"])
-async def test_such_a_change_that_a_slow_codec_misses_is_marked(model, tmp_path, then):
-    tools = {agents.TOOL: quiesce.Tool(agents.counter, codec=agents.codec_that_misses_bonus)}
-    async with job_in(tmp_path / "run", model, tools=tools) as job, playing(job, model) as play:
-        await give_bonus(job)
-        if then == "save and crash":
-            await job.save()
-        folder = crash(tmp_path / "run")
-        model.release()
-        groups = await play
-    if then != "no crash":
-        groups = await continued(folder, model, tools=tools)
-    assert {one.uncertain_session for group in groups for one in group} == {then != "no crash"}
-
-
 async def test_a_job_with_a_stateless_tool_repeats_no_reply(model, tmp_path):
     tools = {agents.TOOL: agents.counter, "search": quiesce.Tool(agents.counter, mode="stateless")}
     more = {"tools": tools, "workers": 2}
@@ -214,7 +198,7 @@ async def test_a_job_with_a_stateless_tool_repeats_no_reply(model, tmp_path):
         assert job.costs["turns_redone"] == len(model.repeated) == 0
 
 
-async def test_a_judge_that_keeps_an_interrupted_group_waiting_marks_it(model, tmp_path):
+async def test_a_tool_that_is_too_slow_after_a_crash_starts_no_group_over(model, tmp_path):
     (hold := tmp_path / "hold").touch()
     agent = partial(agents.wait_for_judge, model=f"{model.url}/v1", hold=str(hold))
     tools = {agents.TOOL: quiesce.Tool(agents.puzzle, mode="stateless")}
@@ -226,10 +210,9 @@ async def test_a_judge_that_keeps_an_interrupted_group_waiting_marks_it(model, t
     await until(lambda: not model.held)
     model.release()
     async with job_in(folder, model, agent=partial(agent, limit_s=0.5), tools=tools) as job:
-        for step in (1, 2):
-            groups = await job.play(step, tasks_of(step))
-            ends = {(one.reward, one.uncertain_times) for group in groups for one in group}
-            assert ends == {(0.0, step == 1)}
+        groups = await job.play(1, TASKS)
+        assert not job.costs["start_overs"]
+    assert {(one.reward, one.doubtful) for group in groups for one in group} == {(0.0, False)}
 
 
 def logged_sessions(folder):
@@ -332,57 +315,8 @@ async def test_a_member_that_has_not_logged_its_judges_answer_gets_it_after_a_cr
     assert len({call.read_text() for call in tmp_path.glob("call-*")}) == 1  # the replica's pid
 
 
-@pytest.mark.parametrize("reads", [(), ["/rank"]])
-async def test_a_judge_of_pairs_is_marked_unless_its_path_only_reads(model, tmp_path, reads):
-    tools = {agents.TOOL: quiesce.Tool(agents.group_judge, mode="stateless", reads=reads)}
-    more = judge_options(model, tmp_path) | {"tools": tools}
-
-    def holds(prompt, turn):
-        return turn == 1 or prompt.endswith(("/2", "/3"))
-
-    async with (
-        job_in(tmp_path / "run", model, **more) as job,
-        playing(job, model, holds=holds, held=2, tasks=TASKS[:1]),
-    ):
-        await until(lambda: judge_calls(tmp_path) == 2)
-        answer(tmp_path, [0])
-        await until(lambda: len(model.held) == 3)
-        folder = crash(tmp_path / "run")
-        answer(tmp_path)
-    [group] = await continued(folder, model, tasks=TASKS[:1], **more)
-    assert [one.uncertain_session for one in group] == [False, not reads, False, False]
-
-
-async def test_a_call_that_its_judges_crash_has_cut_off_is_marked(model, tmp_path):
-    async with judging(model, tmp_path) as (_, play):
-        answer(tmp_path, [0])
-        await until(lambda: model.held)
-        os.kill(int(next(tmp_path.glob("call-*")).read_text()), signal.SIGKILL)
-        answer(tmp_path)
-        model.release()
-        [group] = await play
-    assert [one.uncertain_session for one in group] == [False, True, True, True]
-
-
-async def test_the_samples_of_an_evaluation_are_a_judges_group_too(model, tmp_path):
-    more = judge_options(model, tmp_path)
-    model.holds = lambda _, turn: turn == 1
-    async with job_in(tmp_path / "run", model, **more) as job:
-        evaluating = asyncio.create_task(job.evaluate(TASKS[:1], samples=4))
-        await until(lambda: judge_calls(tmp_path) == 4)
-        answer(tmp_path, [0])
-        await until(lambda: model.held)
-        folder = crash(tmp_path / "run")
-        answer(tmp_path)
-        model.release()
-        await evaluating
-    async with job_in(folder, model, **more) as job:
-        [group] = await job.evaluate(TASKS[:1], samples=4)
-    assert [one.uncertain_session for one in group] == [False, True, True, True]
-
-
 @pytest.mark.parametrize("answered", [0, 1])
-async def test_a_judges_call_is_marked_if_it_is_repeated_without_a_member(
+async def test_a_search_that_answers_repeated_calls_loses_no_finished_work(
     model, tmp_path, answered
 ):
     async with judging(model, tmp_path) as (more, _):
@@ -392,7 +326,8 @@ async def test_a_judges_call_is_marked_if_it_is_repeated_without_a_member(
         answer(tmp_path)
     [group] = await continued(folder, model, tasks=TASKS[:1], **more)
     assert [one.reward for one in group] == [0.5, 1.5, 2.5, 3.5]
-    assert [one.uncertain_session for one in group] == [False, *[bool(answered)] * 3]
+    assert not any(one.doubtful for one in group)
+    assert model.repeated == set()
     assert judge_calls(tmp_path) == 8 - answered
 
 

@@ -42,11 +42,13 @@ GROUP = "x-quiesce-group"  # with that: the name of the run's group
 REPEATS = "x-quiesce-repeats"  # on a stateless call: the name of a lost run's call that it repeats
 CUT_OFF = "x-quiesce-cut-off"  # on a stateless call: an earlier try may have been answered
 # On its response: other members may have been answered with it. The caller records it after a GET
-# of ANSWERS_LOGGED. It is OVERTAKEN if they may have been answered with an earlier try instead.
+# of ANSWERS_LOGGED. It is OVERTAKEN if they may have been answered with a lost try instead.
 GROUP_ANSWER = "x-quiesce-group-answer"
 SHARED = "shared"
 OVERTAKEN = "overtaken"
 ANSWERS_LOGGED = "/x-quiesce/answers-logged"
+# A GET of this, with UNANSWERED, returns that verdict for a call that has got no response.
+WAS_OVERTAKEN = "/x-quiesce/was-overtaken"
 # On a session's first call: a lost run may have made it, with the same ids.
 REPLAYED = "x-quiesce-replayed"
 RESCORED = "x-quiesce-rescored"  # on a resource call: its session is rebuilt for a new score
@@ -59,6 +61,10 @@ REBUILD_HEADERS = {REBUILD: "yes", REQUEST: "rebuild", EXPECT_REVISION: NO_REVIS
 def call_name(number: int, digest: str) -> str:
     """Return the name of a stateless call. Without a digest, its answer must not be stored."""
     return f"{number}-{digest}"
+
+
+def call_number_in(name: str) -> str:
+    return name.partition("-")[0]
 
 
 def digest_in(name: str) -> str:

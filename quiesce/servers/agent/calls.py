@@ -16,7 +16,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextvars import Context
-from functools import cache, cached_property, partial
+from functools import cached_property, partial
 from typing import Any, Protocol
 from urllib.parse import unquote
 
@@ -897,13 +897,8 @@ class OutgoingCalls(CallSender):
         if self._run.group_header and kind == "tool" and entry.server != wire.TERMINAL:
             request.headers.update(self._stateless_names.headers_for(entry, self._tasks))
         request.headers[READS_TRAILER] = "yes"
-        tries = 0
 
         async def send() -> Outcome:
-            nonlocal tries
-            tries += 1
-            if tries > 1 and recovery.UNANSWERED in request.headers:
-                self._retried_in_group += (entry.number,)
             send_once = partial(self._send_with_retries, entry, request, {})
             return await self._in_time(entry, request, send_once)
 
@@ -931,9 +926,8 @@ class OutgoingCalls(CallSender):
 
     async def _once_answers_are_logged(self, entry: Entry, reply: Reply) -> Reply:
         """Wait, on no clock, until the tool has logged what it has answered the other members."""
-        if (recovery.GROUP_ANSWER, recovery.OVERTAKEN) in reply.headers:
-            self._run.note_doubt(wire.UNCERTAIN_SESSION)
-            _warn_of_overtaking(entry.server)
+        if not reply.good and (recovery.GROUP_ANSWER, recovery.OVERTAKEN) in reply.headers:
+            raise self._run.cancel(wire.SPLIT_GROUP, f"{entry.server} has failed a repeated call.")
         self._clock.call(entry.number).finish()
         self._move(entry, STATELESS)
         router = self._router
@@ -947,9 +941,27 @@ class OutgoingCalls(CallSender):
         return Reply(reply.status, headers, reply.body)
 
     def _note_wait_in_vain(self, entry: Entry) -> None:
-        """Doubt a stateless call's timeout if a fault may have split a judge's answers."""
-        if self._run.group or entry.number in self._retried_in_group:
-            self._run.note_doubt(wire.UNCERTAIN_TIMES)
+        """Have the group start over if a fault has left this call waiting for absent partners."""
+        run = self._run
+        may_be_repeat = bool(run.group) or entry.number in self._retried_in_group
+        if run.over or not (run.group_header and may_be_repeat) or entry.server == wire.TERMINAL:
+            return
+        url = self._router.url_for(entry.server, run.rollout_id, recovery.WAS_OVERTAKEN.encode())
+        name = recovery.call_name(entry.number, "")
+        headers = {wire.ROLLOUT: run.rollout_id, recovery.UNANSWERED: name}
+
+        async def get_verdict() -> str:
+            request = httpx.Request("GET", url, headers=headers)
+            reply = None
+            server = self._router.server_for(entry.server, run.rollout_id)
+            with contextlib.suppress(TimeoutError):  # The tool was declared lost.
+                async with self._router.canceller.calling(server):
+                    reply = await self._send_unrecorded(entry.server, request)
+            if isinstance(reply, Reply) and recovery.GROUP_ANSWER in dict(reply.headers):
+                run.cancel(wire.SPLIT_GROUP, f"{entry.server} has not answered a repeated call.")
+            return ""
+
+        run.judging += (run.scheduler.loop.create_task(get_verdict(), context=Context()),)
 
     async def _other_host_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Have the loop's own client call a model, and record the outcome. No save waits."""
@@ -1186,16 +1198,6 @@ class OutgoingCalls(CallSender):
 
 def _is_for_model(request: httpx.Request) -> bool:
     return other_hosts.is_model_call(request.url.path, request.content)
-
-
-@cache
-def _warn_of_overtaking(server: str) -> None:
-    log.warning(
-        "A rollout may have repeated a call to %s without siblings that had called it too. That "
-        "tool may judge them together, so the rollout is marked `uncertain_session`. If its calls "
-        "are independent, list their path in Tool(reads=...) or --tool-reads NAME=PATH.",
-        server,
-    )
 
 
 def outgoing_request(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:

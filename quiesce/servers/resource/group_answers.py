@@ -30,7 +30,7 @@ from quiesce.servers.resource.calls import headers_in
 from quiesce.storage.disk.appender import GroupCommit
 from quiesce.util.reply import Reply
 
-# A write waits this long for further answers. A call that it misses is marked if it is repeated.
+# A write waits this long for further answers. A call that it misses is repeated without them.
 QUIET_S = 0.05
 MAX_ANSWER_BYTES = 1 << 20
 _NOT_FOR_APP = [
@@ -56,12 +56,18 @@ class _Call(Struct, omit_defaults=True):
     is_overtaken: bool = False
 
 
-class _Member(Struct):
-    """A rollout's calls by their names. Its line in the log has the overtaken ones."""
+class _Member(Struct, omit_defaults=True):
+    """A rollout's calls by their names. Its line in the log has the overtaken ones.
+
+    Attributes:
+        repeated_alone: The numbers of the calls that a fault has made it send again, although the
+            tool may have answered their partners. They are not logged.
+    """
 
     rollout_id: str
     lineage: int
     calls: dict[str, _Call] = {}
+    repeated_alone: set[str] = set()
 
     def encoded(self, *, with_answers: bool) -> bytes:
         calls = {
@@ -69,7 +75,7 @@ class _Member(Struct):
             for name, call in self.calls.items()
             if call.is_overtaken
         }
-        return msgspec.json.encode(replace(self, calls=calls)) if calls else b""
+        return msgspec.json.encode(_Member(self.rollout_id, self.lineage, calls)) if calls else b""
 
 
 @define(eq=False)
@@ -136,12 +142,24 @@ class GroupAnswers:
                 await self._until_logged(group)
             await Response(status_code=204)(scope, receive, send)
             return
+        if scope.get("path") == recovery.WAS_OVERTAKEN:
+            await self._verdict_on(headers)(scope, receive, send)
+            return
         if headers.get(recovery.UNANSWERED) and wire.PROBE not in headers:
             scope["headers"] = [pair for pair in scope["headers"] if pair[0] not in _NOT_FOR_APP]
             if scope["path"] not in self._reads:
                 await self._serve(headers, scope, receive, send)
                 return
         await self._app(scope, receive, send)
+
+    def _verdict_on(self, headers: Mapping[str, str]) -> Response:
+        """Tell a member that has given up a call whether it may have waited for absent partners."""
+        rollout_id = headers.get(wire.ROLLOUT, "")
+        number = recovery.call_number_in(headers.get(recovery.UNANSWERED, ""))
+        group = self._by_rollout.get(rollout_id)
+        if group is not None and number in group.members[rollout_id].repeated_alone:
+            return Response(status_code=204, headers={recovery.GROUP_ANSWER: recovery.OVERTAKEN})
+        return Response(status_code=204)
 
     def _join(self, group: _Group, rollout_id: str, lineage: int) -> _Member:
         """Move a rollout to this group. It has no calls yet if it is new, or has started over."""
@@ -173,6 +191,9 @@ class GroupAnswers:
             call.has_ended = False
         is_in_doubt = (is_repeat or is_cut_off) and call.answer is None
         call.is_overtaken |= is_in_doubt
+        if is_in_doubt and lost_name:
+            member.repeated_alone.add(recovery.call_number_in(name))
+        is_alone = recovery.call_number_in(name) in member.repeated_alone
         member.calls = {it: member.calls[it] for it in (*others, lost_name) if it in member.calls}
         member.calls[name] = call
         group.note_new_call()
@@ -184,9 +205,9 @@ class GroupAnswers:
             is_last = response.add(message)
             # Another member may yet call while a stream lasts.
             must_be_logged = self._sink is not None and (call.is_shared or response.is_stream)
-            needs_verdict = is_in_doubt or must_be_logged
+            needs_verdict = is_alone or is_in_doubt or must_be_logged
             if message["type"] == "http.response.start" and needs_verdict:
-                verdict = recovery.OVERTAKEN if is_in_doubt else recovery.SHARED
+                verdict = recovery.OVERTAKEN if is_alone else recovery.SHARED
                 pairs = (*response.headers, (recovery.GROUP_ANSWER, verdict))
                 message = {**message, "headers": encoded(pairs)}
             stays_open = response.is_from_gateway or (was_open and response.is_turned_away)

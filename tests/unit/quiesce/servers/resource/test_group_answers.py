@@ -10,7 +10,7 @@ from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import ends, recovery, wire, work
 from quiesce.servers.resource import group_answers
 
-NEW, OLD, MARKED = (b"new", False), (b"old", False), (b"new", True)
+NEW, OLD, ALONE = (b"new", False), (b"old", False), (b"new", True)
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +43,7 @@ class Tool:
             await send({"type": "http.response.body", "body": scope["answer"]})
 
     async def call(self, member, answer=None, *, repeats="", event="request", **scope):
-        """Return the body and whether it is marked. Without an answer, the call stays open."""
+        """Return the body and whether it is overtaken. Without an answer, the call stays open."""
         sent = []
 
         async def receive():
@@ -80,12 +80,12 @@ class Tool:
 @pytest.mark.parametrize(
     ("first", "repeated"),
     [
-        ({"answer": b"old"}, [MARKED, OLD]),
-        ({"answer": b"ol", "event": "disconnect"}, [MARKED, MARKED]),
-        ({"answer": b"x" * (group_answers.MAX_ANSWER_BYTES + 1)}, [MARKED, MARKED]),
-        ({"answer": b'{"error": {"code": 502}}'}, [MARKED, MARKED]),
-        ({"answer": b"Failed", "status": 500}, [MARKED, MARKED]),
-        ({"answer": b"Invalid", "status": 422}, [MARKED, MARKED]),
+        ({"answer": b"old"}, [ALONE, OLD]),
+        ({"answer": b"ol", "event": "disconnect"}, [ALONE, ALONE]),
+        ({"answer": b"x" * (group_answers.MAX_ANSWER_BYTES + 1)}, [ALONE, ALONE]),
+        ({"answer": b'{"error": {"code": 502}}'}, [ALONE, ALONE]),
+        ({"answer": b"Failed", "status": 500}, [ALONE, ALONE]),
+        ({"answer": b"Invalid", "status": 422}, [ALONE, ALONE]),
         ({"answer": b"Busy", "status": 503}, [NEW, NEW]),
     ],
     ids=["whole", "cut off", "long", "error in the body", "error", "refusal", "busy"],
@@ -98,16 +98,16 @@ async def test_only_a_complete_success_is_given_again(first, repeated):
     assert [await restarted.repeat(member) for member in (0, 1)] == repeated
 
 
-async def test_a_call_that_begins_after_an_answer_is_not_marked():
+async def test_a_call_that_begins_after_an_answer_is_not_overtaken():
     tool = Tool()
     await tool.call(0)
     await tool.call(1, b"old")
     await tool.call(2)
     restarted = Tool(await tool.logged())
-    assert [await restarted.repeat(member) for member in range(3)] == [MARKED, OLD, NEW]
+    assert [await restarted.repeat(member) for member in range(3)] == [ALONE, OLD, NEW]
 
 
-async def test_a_call_to_a_path_that_only_reads_is_neither_logged_nor_marked():
+async def test_a_call_to_a_path_that_only_reads_is_neither_logged_nor_overtaken():
     tool = Tool()
     await tool.call(0, path="/search")
     await tool.call(1, b"old", path="/search")
@@ -115,28 +115,42 @@ async def test_a_call_to_a_path_that_only_reads_is_neither_logged_nor_marked():
     assert await tool.repeat(0, path="/search", is_cut_off=True) == NEW
 
 
+@pytest.mark.parametrize("failure", [{"status": 503}, {"status": 502}, {"answer": None}])
+async def test_a_retry_without_a_lost_try_is_an_ordinary_call(failure):
+    tool = Tool()
+    await tool.call(1)
+    await tool.call(0, **{"answer": b"Later"} | failure, meanwhile=partial(tool.call, 1, b"old"))
+    assert await tool.call(0, b"new") == NEW
+
+
 @pytest.mark.parametrize(
-    ("failure", "before", "after"),
+    ("failure", "repeated"),
     [
-        ({"status": 429}, NEW, NEW),
-        ({"status": 503}, MARKED, NEW),
-        ({"reply_headers": [(ends.HEADER.encode(), b"tool_server")]}, MARKED, NEW),
-        ({"status": 502, "reply_headers": [(wire.NO_REPLY.encode(), b"yes")]}, MARKED, NEW),
-        ({"status": 502}, MARKED, MARKED),
-        ({"answer": None}, MARKED, MARKED),
+        ({"status": 429}, NEW),
+        ({"status": 503}, ALONE),
+        ({"reply_headers": [(ends.HEADER.encode(), b"tool_server")]}, ALONE),
+        ({"status": 502, "reply_headers": [(wire.NO_REPLY.encode(), b"yes")]}, ALONE),
+        ({"status": 502}, ALONE),
     ],
-    ids=["rate limit", "busy", "outage", "unreachable", "gateway", "timeout"],
+    ids=["rate limit", "busy", "outage", "unreachable", "gateway"],
 )
-async def test_a_retry_is_marked_if_a_judge_may_have_had_its_first_try(failure, before, after):
-    """A sibling is answered before or after the first try fails."""
-    for is_before, retried in [(True, before), (False, after)]:
-        tool = Tool()
-        await tool.call(1)
-        sibling = partial(tool.call, 1, b"old")
-        meanwhile = sibling if is_before else None
-        await tool.call(0, **{"answer": b"Later"} | failure, meanwhile=meanwhile)
-        await sibling()
-        assert await tool.call(0, b"new") == retried
+async def test_a_lost_call_is_overtaken_if_a_judge_may_have_counted_it(failure, repeated):
+    tool = Tool()
+    await tool.call(1)
+    await tool.call(0, b"Later", **failure, meanwhile=partial(tool.call, 1, b"old"))
+    assert await tool.repeat(0) == repeated
+
+
+async def test_only_an_overtaken_call_that_was_repeated_has_waited_in_vain():
+    tool = Tool()
+    await tool.call(0)
+    await tool.call(1, b"old")
+    restarted = Tool(await tool.logged())
+    await restarted.call(0, repeats="1-a")
+    await restarted.call(2)
+    asked = [(0, "1-"), (0, "2-"), (2, "1-"), (3, "1-")]
+    verdicts = [await restarted.call(n, path=recovery.WAS_OVERTAKEN, name=it) for n, it in asked]
+    assert [is_overtaken for _, is_overtaken in verdicts] == [True, False, False, False]
 
 
 @pytest.mark.parametrize("status", [429, 503])
@@ -145,14 +159,14 @@ async def test_a_try_that_is_turned_away_does_not_end_an_earlier_one(status):
     await tool.call(0, b"Timed out", status=504)
     await tool.call(0, b"Later", status=status)
     await tool.call(1, b"old")
-    assert await tool.call(0, b"new") == MARKED
+    assert await tool.repeat(0) == ALONE
 
 
 async def test_a_retry_after_a_timeout_does_not_get_the_late_answer():
     tool = Tool()
     await tool.call(0)
     await tool.call(1, b"old")
-    assert await tool.call(1, b"new") == MARKED
+    assert await tool.call(1, b"new") == NEW
 
 
 async def test_a_logged_answer_says_for_how_long_the_tool_has_worked():
@@ -165,28 +179,28 @@ async def test_a_logged_answer_says_for_how_long_the_tool_has_worked():
     assert worked_s > 0
 
 
-async def test_a_lost_workers_call_is_marked_if_the_judge_still_has_it():
+async def test_a_lost_workers_call_is_overtaken_if_the_judge_still_has_it():
     tool = Tool()
     await tool.call(0)
-    assert await tool.repeat(0) == MARKED
+    assert await tool.repeat(0) == ALONE
 
 
-async def test_a_retry_after_a_broken_connection_gets_its_answer_or_is_marked():
+async def test_a_retry_after_a_broken_connection_gets_its_answer_or_is_overtaken():
     tool = Tool()
     await tool.call(0)
     await tool.call(1, b"old")
     assert await tool.call(1, b"new", is_cut_off=True) == OLD
-    assert await Tool().call(1, b"new", is_cut_off=True) == MARKED
+    assert await Tool().call(1, b"new", is_cut_off=True) == ALONE
 
 
 @pytest.mark.parametrize("status", [200, 503])
-async def test_a_call_stays_marked_however_often_it_is_repeated(status):
+async def test_a_call_stays_overtaken_however_often_it_is_repeated(status):
     tool = Tool()
     await tool.call(0)
     await tool.call(1, b"old")
     restarted = Tool(await tool.logged())
     await restarted.repeat(0, status=status)
-    assert await restarted.repeat(0) == MARKED
+    assert await restarted.repeat(0) == ALONE
 
 
 async def test_a_member_that_was_refused_no_longer_waits():
@@ -196,7 +210,7 @@ async def test_a_member_that_was_refused_no_longer_waits():
     assert await tool.logged() == []
 
 
-@pytest.mark.parametrize(("name", "repeated"), [("2-a", OLD), ("1-b", MARKED)])
+@pytest.mark.parametrize(("name", "repeated"), [("2-a", OLD), ("1-b", ALONE)])
 async def test_only_an_equal_request_gets_the_logged_answer(name, repeated):
     tool = Tool()
     await tool.call(0)
@@ -204,7 +218,7 @@ async def test_only_an_equal_request_gets_the_logged_answer(name, repeated):
     assert await Tool(await tool.logged()).repeat(1, name=name) == repeated
 
 
-async def test_a_write_that_is_cut_off_gives_no_member_its_answer_beside_an_unmarked_one():
+async def test_a_write_that_is_cut_off_gives_no_member_its_answer_beside_a_new_call():
     tool = Tool()
     others = partial(tool.call, 1, b"old", meanwhile=partial(tool.call, 2, b"old"))
     await tool.call(0, b"old", meanwhile=others)
