@@ -113,8 +113,12 @@ class LoggedJournals:
 
     async def history_of(self, entry: LedgerEntry) -> History | None:
         """Return an unfinished rollout's journal, unless it is a program's or is unreadable."""
-        with contextlib.suppress(OSError, RowsDamaged, ValueError):
+        with contextlib.suppress(OSError):
             await self._plane.catch_up()
+        return await self._indexed_history(entry)
+
+    async def _indexed_history(self, entry: LedgerEntry) -> History | None:
+        with contextlib.suppress(OSError, RowsDamaged, ValueError):
             key = self.key_of(entry)
             _, lines = self._lines_of(key or "")
             if not lines or any(line.summary.key != key for line in lines):  # a save point
@@ -138,7 +142,7 @@ class LoggedJournals:
         """Return whether an earlier release has marked an unfinished rollout's journal."""
         if SLOW in self._tag_of(self.key_of(entry) or ""):  # This release has written it.
             return False
-        history = await self.history_of(entry)
+        history = await self._indexed_history(entry)
         resumptions = history.journal.resumptions if history else ()
         return any(each.kind in DOUBT_MARKS for each in resumptions)
 
@@ -147,7 +151,7 @@ class LoggedJournals:
         tag = self._tag_of(self.key_of(entry) or "")
         if SLOW in tag:
             return SlowReason(tag[SLOW]) if tag[SLOW] else None
-        history = None if HAS_RESULT in tag else await self.history_of(entry)
+        history = None if HAS_RESULT in tag else await self._indexed_history(entry)
         return slow_reason(history.journal) if history else None
 
     def keep_only(self, entries: Collection[LedgerEntry]) -> None:
