@@ -14,7 +14,6 @@ import pytest
 import quiesce
 from quiesce.jobs.playing.controllers import JobController
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.servers.runs import journal_log
 from quiesce.storage.journal.journal import Journal
 from quiesce.storage.journal.values import task_digest
@@ -121,7 +120,7 @@ async def test_an_unfinished_rollout_with_an_old_mark_starts_over(model, tmp_pat
         run = wire.RunId(rl.incarnation, entry.attempt_index)
         with monkeypatch.context() as patch:
             patch.setattr(journal_log, "SLOW", "another key")
-            await rl._journals.write(SavedRun("p0_g0", run, 0, task_digest(history.task), journal))
+            await rl._journals.write(entry, run, task_digest(history.task), journal)
         folder = crash(tmp_path / "run")
     await until(lambda: not model.held)
     model.release()

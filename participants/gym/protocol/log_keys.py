@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterator
 
 from quiesce.participants.gym.protocol.wire import capture_key
@@ -13,6 +14,16 @@ LOGGED_FACT = "logged"  # A snapshot has this fact of Gym if its servers have wr
 HOME = "home"  # the name by which a session's replica is chosen, if that is not its rollout's
 HAS_RESULT = "has_result"  # It is a result from an earlier release, in place of a journal.
 SLOW = "slow"  # why its rollout would catch up in real time, or "". Older journals lack the key.
+
+
+class SlowReason(enum.StrEnum):
+    """Why a restored rollout cannot skip its logged time. The log stores these values."""
+
+    CONNECTION = "connection"
+    REPEATED_CALLS = "repeated_calls"  # of steps or tools
+    PROCESS = "process"
+    THREAD = "thread"
+    OWN_WORK = "own_work"  # between its calls, so that quicker replies would not shorten it
 
 
 def journal_key(rollout_id: str, run: int) -> str:

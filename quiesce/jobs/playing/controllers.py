@@ -69,12 +69,12 @@ from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataP
 from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.participants.gym.protocol import ends, wire
+from quiesce.participants.gym.protocol.log_keys import SlowReason
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason, error_in
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.histories.history import History
-from quiesce.servers.runs.slow_restores import SlowReason
 from quiesce.storage.journal.values import encode_task
 from quiesce.storage.upgrade.records import DOUBT_MARKS
 from quiesce.util import strict

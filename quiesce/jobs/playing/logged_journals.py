@@ -1,4 +1,7 @@
-"""Finds each rollout's journal and sessions in a job's log, for the servers that need them."""
+"""Finds each rollout's journal and sessions in a job's log, for the servers that need them.
+
+Few starts decode or write a journal here, so the servers' code for that is imported on demand.
+"""
 
 from __future__ import annotations
 
@@ -30,19 +33,16 @@ from quiesce.participants.gym.protocol.log_keys import (
     HOME,
     SESSION,
     SLOW,
+    SlowReason,
     journal_key,
     session_key,
     unlogged_change_key,
 )
-from quiesce.participants.gym.protocol.wire import RunRequest
-from quiesce.participants.gym.saved.agents import SavedRun, read_logged_run
-from quiesce.participants.gym.saved.logged_results import read_logged_result
+from quiesce.participants.gym.protocol.wire import RunId, RunRequest
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.logged_blobs import send_blobs
-from quiesce.servers.runs.journal_log import JournalChain
-from quiesce.servers.runs.slow_restores import SlowReason, slow_reason
 from quiesce.storage.journal.blobs import digests_in
-from quiesce.storage.journal.journal import Resumption
+from quiesce.storage.journal.journal import Journal, Resumption
 from quiesce.storage.parts.shared_log import id_of
 from quiesce.storage.upgrade.records import DOUBT_MARKS
 from quiesce.storage.upgrade.server_parts import LogRecord
@@ -123,6 +123,9 @@ class LoggedJournals:
             _, lines = self._lines_of(key or "")
             if not lines or any(line.summary.key != key for line in lines):  # a save point
                 return None
+            from quiesce.participants.gym.saved.agents import read_logged_run
+            from quiesce.participants.gym.saved.logged_results import read_logged_result
+
             records = list(map(json.loads, (await self._plane.journal_text(lines)).split("\n")))
             if (result := read_logged_result(records)) is None:
                 record = read_logged_run(records, entry.rollout_id).record()
@@ -133,10 +136,16 @@ class LoggedJournals:
             return History(rollout_id=entry.rollout_id, journal=record)
         return None
 
-    async def write(self, run: SavedRun) -> None:
-        """Log the journal from which this run is to begin."""
-        chain = JournalChain(journal_key(run.rollout_id, run.run.attempt_index))
-        await self._plane.import_lines(map(chain.next_line, [run]))
+    async def write(
+        self, entry: LedgerEntry, run: RunId, task_digest: str, journal: Journal
+    ) -> None:
+        """Log the journal from which this run of a rollout is to begin."""
+        from quiesce.participants.gym.saved.agents import SavedRun
+        from quiesce.servers.runs.journal_log import JournalChain
+
+        saved = SavedRun(entry.rollout_id, run, entry.lineage, task_digest, journal)
+        chain = JournalChain(journal_key(entry.rollout_id, run.attempt_index))
+        await self._plane.import_lines(map(chain.next_line, [saved]))
 
     async def is_doubtful(self, entry: LedgerEntry) -> bool:
         """Return whether an earlier release has marked an unfinished rollout's journal."""
@@ -152,7 +161,11 @@ class LoggedJournals:
         if SLOW in tag:
             return SlowReason(tag[SLOW]) if tag[SLOW] else None
         history = None if HAS_RESULT in tag else await self._indexed_history(entry)
-        return slow_reason(history.journal) if history else None
+        if history is None:
+            return None
+        from quiesce.servers.runs.slow_restores import slow_reason
+
+        return slow_reason(history.journal)
 
     def keep_only(self, entries: Collection[LedgerEntry]) -> None:
         """Forget all but the newest journals and the sessions of these rollouts."""

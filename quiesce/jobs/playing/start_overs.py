@@ -17,7 +17,6 @@ from quiesce.participants.controller.training_rows import keys_by_rollout
 from quiesce.participants.data_plane.packed import put_packed, with_packed_lists
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.journal import STEP, Entry, Journal, Record, as_unused
 from quiesce.storage.journal.saved_calls import is_model_call, is_user_step
@@ -94,8 +93,7 @@ async def _log_next_run(
         calls = {key: with_packed_lists(history.rows[key]) for key in journal.rows()}
         await put_packed(rl.plane, CAPTURE, calls, {})
     run = wire.RunId(rl.incarnation, entry.attempt_index + 1)
-    digest = task_digest(history.task)
-    await journals.write(SavedRun(entry.rollout_id, run, entry.lineage, digest, journal))
+    await journals.write(entry, run, task_digest(history.task), journal)
     return journal
 
 

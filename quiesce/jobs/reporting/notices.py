@@ -9,7 +9,7 @@ from pathlib import Path
 from types import TracebackType
 
 from quiesce.participants.controller.ledger import RolloutLedger
-from quiesce.servers.runs.slow_restores import SlowReason
+from quiesce.participants.gym.protocol.log_keys import SlowReason
 from quiesce.util.logs import counted, logger, plain
 
 log = logger("quiesce.job")

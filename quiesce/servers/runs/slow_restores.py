@@ -2,23 +2,12 @@
 
 from __future__ import annotations
 
-import enum
-
+from quiesce.participants.gym.protocol.log_keys import SlowReason
 from quiesce.replay.catch_up import SLACK_S, logged_s
 from quiesce.storage.journal.journal import Record
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.saved_calls import has_live_calls, has_tool_results, is_model_call
 from quiesce.storage.journal.unrecorded import CONNECTION, PROCESS
-
-
-class SlowReason(enum.StrEnum):
-    """Why a restored rollout cannot skip its logged time. The log stores these values."""
-
-    CONNECTION = "connection"
-    REPEATED_CALLS = "repeated_calls"  # of steps or tools
-    PROCESS = "process"
-    THREAD = "thread"
-    OWN_WORK = "own_work"  # between its calls, so that quicker replies would not shorten it
 
 
 def slow_reason(record: Record) -> SlowReason | None:
