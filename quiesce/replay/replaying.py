@@ -134,7 +134,7 @@ class Replay:
         if is_expected or not self._run.is_concurrent:
             return number
         if equal := [entry for entry in journal.unclaimed() if entry.is_kind(*kind)]:
-            return min(equal, key=lambda it: (it.sender != sender, it.sender != 0)).number
+            return min(equal, key=lambda it: it.sender != sender).number
         self._new_call = self._new_call or describe_difference(expected, *kind)
         return journal.size + 1
 
@@ -154,7 +154,7 @@ class Replay:
 
     def _took_s(self, entry: Entry) -> float:
         """Return for how long the saved run has waited for a call."""
-        if entry.number in self._ends and len(entry.times_ms) == 2:
+        if len(entry.times_ms) == 2:
             return (entry.times_ms[1] - entry.times_ms[0]) / 1e3
         end = self._ends.get(entry.number) or self._before_call(self._journal.size + 1)
         return self._time_of(end) - self._time_of(self._before_call(entry.number))
@@ -304,8 +304,7 @@ class Replay:
         if position is not None:
             self._deliver_in_time(position)
         elif number := run.deliver_unsaved({event.key for event in self._left.values()}):
-            self._due_s.pop(number, None)
-            self._note_progress()
+            self._note_unsaved(number)
         elif stalled_s >= SLACK_S and (mismatch := self._mismatch(is_late, is_working)):
             run.on_stall(mismatch)
         elif (left_s := self._clock.next_deadline_s() - self.now_s()) <= TOLERANCE_S:
@@ -314,6 +313,14 @@ class Replay:
             if self._clock.calls and stalled_s >= PATIENCE_S and run.catch_up.overlaps_calls:
                 run.may_send.set()  # Such a call may hold what the missing ones wait for.
             self._check_again(min(left_s, max(PATIENCE_S, stalled_s / 4)), is_polling=False)
+
+    def _note_unsaved(self, number: int) -> None:
+        """Record how long a call has taken whose outcome has no event, for the next replay."""
+        entry = self._journal.entry(number)
+        if (due_s := self._due_s.pop(number, None)) is not None and len(entry.times_ms) < 2:
+            times_s = due_s - self._took_s(entry), min(due_s, self.now_s())
+            self._journal.note_times(entry, *(at_s + self._clock.shift_s for at_s in times_s))
+        self._note_progress()
 
     def _first_possible(self) -> int | None:
         """Return the position of the first event that the run can get out of its order."""

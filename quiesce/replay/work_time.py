@@ -205,7 +205,6 @@ class OpenCall:
         self.opened_s = holds.open.read_s()  # plus the delays that `holds` has noted
         self.is_finished = False
         self.has_reports = False
-        self.has_sent_piece = False  # of a stream, in its last try
         self.is_read_live = False  # whether its agent gets each piece as it arrives
         self.awaits_reader = False
         self.last_try = Work(0.0, 0.0)
@@ -250,7 +249,7 @@ class OpenCall:
         if not self.is_finished:
             self._query = query
             self.has_reports = query is not None
-            self.has_sent_piece = self.awaits_reader = False
+            self.awaits_reader = False
             self._head_s = 0.0
             self._sent_s = self._holds.real_s()
             self._adopt(Work(0.0, 0.0))
@@ -288,10 +287,9 @@ class OpenCall:
         self._head_s = self._final_estimate().silent_s
         self._received_s = self._watch.read_s()
 
-    def mark_received(self, *, is_stream: bool) -> None:
+    def mark_received(self) -> None:
         """Note that a part of the response's body has arrived."""
         self._received_s = self._watch.read_s()
-        self.has_sent_piece = is_stream
 
     @contextlib.contextmanager
     def held_at(self, worked_s: float) -> Iterator[None]:

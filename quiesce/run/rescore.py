@@ -327,13 +327,8 @@ class Rescoring:
             await self._archive.keep(new, newest.incarnation)
         self._errors.add(reply)
         failure = wire.error_in(reply)
-        marks = row.marks.split()
-        for mark in wire.DOUBTS_OF_A_RESCORING:
-            if mark in reply.resumptions.keys() - marks:
-                marks.append(mark)
         return replace(
             row,
-            marks=" ".join(marks),
             status="failed" if failure else "ok",
             reward=reward,
             end=failure.kind if failure else "result",

@@ -30,13 +30,13 @@ async def test_going_back_keeps_the_turns_that_still_match(root, names, turn):
 
 
 @simulated
-async def test_by_default_a_rollout_that_diverges_starts_over(root):
+async def test_by_default_a_rollout_that_diverges_runs_again_with_its_replies(root):
     job = ForkableJob(root)
     saved = await job.saved()
     job.changed_from = 2
     await job.restart()
-    assert await job.kept_turns(saved) == {0}
-    assert job.start_overs() == [wire.REPLAY_MISMATCH] * 2
+    assert await job.kept_turns(saved) == {2}
+    assert job.start_overs() == []
 
 
 @simulated
@@ -105,7 +105,7 @@ async def test_a_session_that_cannot_go_back_starts_its_rollout_over(root):
 
 
 @simulated
-async def test_a_loop_that_keeps_diverging_eventually_starts_over(root):
+async def test_a_loop_that_keeps_diverging_eventually_finishes(root):
     job = ForkableJob(root)
     saved = await job.saved()
     begun, loop = {}, job.loop
@@ -118,7 +118,6 @@ async def test_a_loop_that_keeps_diverging_eventually_starts_over(root):
     job.loop, job.concurrency = sooner, 1
     await job.restart(if_diverged="go_back")
     assert await job.kept_turns(saved) == {0}
-    assert job.start_overs() == [wire.REPLAY_MISMATCH] * 2
 
 
 @simulated

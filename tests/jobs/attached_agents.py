@@ -115,7 +115,7 @@ def tasks(model, strict, lenient, kinds=KINDS):
 async def train(urls, kinds):
     async with new_job("job", *urls) as job:
         groups = await job.play(1, tasks(*urls, kinds))
-    fields = "reward", "ran_again", "doubtful"
+    fields = "reward", "ran_again"
     rows = [{name: getattr(one, name) for name in fields} for [one] in groups]
     print(json.dumps(dict(zip(kinds, rows, strict=True))))
 

@@ -419,7 +419,6 @@ async def train(model, service):
         kind: {"error": str(one.error)}
         if one.error
         else {**one.result, "ran_again": one.ran_again, "turns": one.turns}
-        | {"uncertain_session": one.uncertain_session}
         for kind, [one] in zip(KINDS, groups, strict=True)
     }
     print(json.dumps(rows))

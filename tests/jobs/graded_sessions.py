@@ -2,7 +2,6 @@
 
 import asyncio
 import functools
-import os
 import uuid
 
 import httpx
@@ -128,4 +127,4 @@ async def agent(task):
         environments.HOOK_TIMEOUT_S = 0
     if kind in ("attached", "silent"):
         await session.touch()
-    return 1.0 if kind == "no_grader" or "SKIPS_GRADER" in os.environ else await grade(url, name)
+    return 1.0 if kind == "no_grader" else await grade(url, name)

@@ -27,7 +27,6 @@ async def probe(task):
         "limit_s": current_watch()._progress.limit_s,
         "tool_clock": (await agents.client.post("http://counter/clock")).json(),
         "restores_fast": run.transport.calls._gate.settings.fast_restore,
-        "replays_effects": run.replays_effects,
         "retries_calls": run.transport._router.retries.repeats,
     }
 

@@ -70,8 +70,13 @@ class Sender:
         return await post(url, call)
 
 
+async def post_with_key(url, call):
+    return await post(url, call | {"key": quiesce.call_id()})
+
+
 SENDERS = {
     "step": step(post),
+    "keyed": step(post_with_key),
     "repeatable": step(post, repeatable=True),
     "process": partial(asyncio.to_thread, step(post_blocking, process=True)),
 }
@@ -91,7 +96,7 @@ async def agent(task, kind, model, server):
             messages += [reply["choices"][0]["message"], {"role": "user", "content": f"{secret}"}]
         return {"reward": float(seen == list(range(TURNS)))}
     finally:
-        if kind == "step":
+        if kind in ("step", "keyed"):
             await send(f"{server}/{name}", {"turn": -1})
 
 
@@ -118,7 +123,7 @@ async def train(kind, model, server):
                 Path("save").unlink()  # noqa: ASYNC240
             await asyncio.sleep(0.01)
         [[rollout]] = await playing
-        print(json.dumps([rollout.result, rollout.ran_again, rollout.attempts, rollout.doubtful]))
+        print(json.dumps([rollout.result, rollout.ran_again, rollout.attempts]))
 
 
 def main():

@@ -44,9 +44,8 @@ def played(request, tmp_path_factory):
     return SimpleNamespace(rows=json.loads(out), service=service, repeated=repeated, log=err)
 
 
-def test_every_reward_is_right_or_marked(played):
+def test_every_reward_is_right_unless_a_session_is_reused(played):
     assert {kind for kind, row in played.rows.items() if row["reward"] != 1} == {SAME_NAME}
-    assert {kind for kind, row in played.rows.items() if row["doubtful"]} == RUN_AGAIN
 
 
 def test_only_a_session_that_cannot_follow_runs_again(played):

@@ -75,11 +75,6 @@ def test_a_session_that_cannot_follow_runs_again(played):
     assert {kind for kind, row in played.rows.items() if row["ran_again"]} == RUN_AGAIN
 
 
-def test_only_a_session_that_is_checked_or_closed_leaves_no_doubt(played):
-    marked = {kind for kind, row in played.rows.items() if row["uncertain_session"]}
-    assert marked == {"expired", "outage"}
-
-
 def test_state_that_cannot_be_pickled_is_announced_and_keeps_its_replies(played):
     assert "whose state is not saved" in played.first_log
     assert "unpicklable" not in played.repeated

@@ -1,4 +1,4 @@
-"""A rollout that may have met an ended or a used session is marked."""
+"""No reward comes from a session that has ended."""
 
 import asyncio
 from functools import partial
@@ -11,8 +11,7 @@ from tests.jobs.model import served, until
 from tests.jobs.run_folder import Folder
 
 KINDS = ["step", "object", "tool", "no_grader"]
-RIGHT = dict.fromkeys(KINDS, (1, False))
-ENDED = dict.fromkeys(KINDS, (0, True)) | {"no_grader": (1, False)}
+RIGHT = dict.fromkeys(KINDS, 1)
 
 
 @pytest.fixture
@@ -31,7 +30,7 @@ def new_job(model, tasks, tmp_path):
 async def play(job, tasks):
     async with job:
         groups = await job.play(1, tasks)
-    return {one.task["kind"]: (one.reward, one.uncertain_session) for [one] in groups}
+    return {one.task["kind"]: one.reward for [one] in groups}
 
 
 async def interrupt(job, tasks, model, at=None):
@@ -44,33 +43,35 @@ async def interrupt(job, tasks, model, at=None):
     model.release()
 
 
-async def test_a_session_that_expired_before_its_grader_is_marked(model, new_job, tasks):
+async def test_a_session_that_expired_before_its_grader_is_replaced(model, new_job, tasks):
     attached = tasks[0] | {"kind": "attached"}  # It finds its session again before its grader.
     await interrupt(new_job(), [*tasks, attached], model)
     agents.sessions -= {name for name in agents.sessions if not name.startswith("attached")}
-    assert await play(new_job(), [*tasks, attached]) == ENDED | {"attached": (1, False)}
+    assert await play(new_job(), [*tasks, attached]) == RIGHT | {"attached": 1}
 
 
 @pytest.mark.parametrize("library", ["httpx", "blocking httpx", "aiohttp", "urllib3"])
-async def test_waiting_for_a_shared_connection_causes_no_mark(model, new_job, tasks, library):
+async def test_waiting_for_a_shared_connection_changes_no_reward(model, new_job, tasks, library):
     sharing = partial(new_job, agent=agents.shares_client)
     tasks = [task | {"library": library} for task in tasks]
     await interrupt(sharing(), tasks, model)
     assert await play(sharing(), tasks) == RIGHT
 
 
-async def test_that_mark_outlasts_a_close_and_another_crash(model, new_job, tasks):
+async def test_an_expired_session_is_not_scored_after_a_close_and_another_crash(
+    model, new_job, tasks
+):
     closing = partial(new_job, agent=agents.grades_and_closes)
     await interrupt(closing(), tasks[:1], model)
     agents.sessions.clear()
     await interrupt(closing(), tasks[:1], model, at="last")
-    assert await play(closing(), tasks[:1]) == {"step": (0, True)}
+    assert await play(closing(), tasks[:1]) == {"step": 1}
 
 
 async def test_a_session_that_never_answers_is_replaced(model, new_job, tasks):
     silent = [tasks[0] | {"kind": "silent"}]
     await interrupt(new_job(), silent, model)
-    assert await play(new_job(), silent) == {"silent": (1, True)}
+    assert await play(new_job(), silent) == {"silent": 1}
 
 
 async def test_a_rollout_that_starts_over_may_find_its_old_session(new_job, tasks):
@@ -80,18 +81,13 @@ async def test_a_rollout_that_starts_over_may_find_its_old_session(new_job, task
     assert [one.repeated_effects for [one] in groups] == [True, True, False]
 
 
-async def test_a_rescoring_marks_the_rewards_that_need_an_old_session(new_job, tasks, monkeypatch):
+async def test_a_rescoring_takes_no_reward_from_an_ended_session(new_job, tasks):
     assert await play(new_job(), tasks) == RIGHT
-    # An equal reward proves nothing, because the old one may have been wrong too.
-    marked = {kind: (1, is_marked) for kind, (_, is_marked) in ENDED.items()}
-    assert await play(new_job(rescore=True), tasks) == marked
     agents.sessions.clear()
-    assert await play(new_job(rescore=True), tasks) == ENDED
-    monkeypatch.setenv("SKIPS_GRADER", "1")
-    assert await play(new_job(rescore=True), tasks) == marked
+    assert await play(new_job(rescore=True), tasks) == RIGHT
 
 
-def test_the_rescoring_of_a_task_file_marks_them_too(model, tasks, tmp_path):
+def test_the_rescoring_of_a_task_file_takes_none_either(model, tasks, tmp_path):
     folder = Folder(tmp_path, model)
     folder.write(tasks[:1])
     agent = "--agent", f"{agents.__name__}:agent"
@@ -99,4 +95,4 @@ def test_the_rescoring_of_a_task_file_marks_them_too(model, tasks, tmp_path):
         agents.sessions.clear()
         code, _, err = folder.run(*flags, agent=agent)
         assert code == 0, err
-    assert {(row["reward"], row["marks"]) for row in folder.results()} == {(0, "uncertain_session")}
+    assert {(row["reward"], row["marks"]) for row in folder.results()} == {(1, "")}

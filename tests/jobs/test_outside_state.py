@@ -20,7 +20,7 @@ async def crash(model, tmp_path):
         model.holds = lambda prompt, now: now == turn
         wait_until(lambda: ("go", turn) in model.held)
 
-    def play(kind, *, saved, killed, expires=False, has_log=True, is_doubtful=None):
+    def play(kind, *, saved, killed, expires=False, has_log=True):
         script = f"import {outside.__name__} as it; it.main()"
         line = "-c", script, kind, model.url, server
         model.holds = lambda prompt, turn: True
@@ -41,8 +41,7 @@ async def crash(model, tmp_path):
         with python(*line, cwd=tmp_path) as process:
             code, out, err = finish(process)
         assert code == 0, err
-        result, ran_again, attempts, doubtful = json.loads(out)
-        assert is_doubtful in (None, doubtful)
+        result, ran_again, attempts = json.loads(out)
         assert (result, attempts) == ({"reward": 1}, 1), err
         assert [turn for _, turn in model.repeated if turn < saved] == []
         return ran_again
@@ -52,8 +51,8 @@ async def crash(model, tmp_path):
         yield lambda *args, **options: asyncio.to_thread(play, *args, **options)
 
 
-async def test_a_stop_keeps_the_session_and_its_steps_continue(crash, tmp_path):
-    assert not await crash("step", saved=2, killed=2)
+async def test_a_stop_keeps_the_session_of_steps_with_keys(crash, tmp_path):
+    assert not await crash("keyed", saved=2, killed=2)
     assert not outside.sessions
     assert not list(tmp_path.glob("job/.steps/*"))
 
@@ -63,16 +62,16 @@ async def test_a_step_after_the_last_save_is_not_applied_twice(crash, kind, save
     assert await crash(kind, saved=saved, killed=3, has_log=False)
 
 
-async def test_a_logged_step_is_not_executed_again_but_its_session_is_in_doubt(crash):
-    assert not await crash("step", saved=0, killed=3, is_doubtful=True)
+async def test_logged_steps_run_again_because_their_session_may_have_ended(crash):
+    assert await crash("step", saved=0, killed=3)
 
 
 async def test_a_repeatable_step_is_repeated_alone(crash):
-    assert not await crash("repeatable", saved=2, killed=3, has_log=False, is_doubtful=False)
+    assert not await crash("repeatable", saved=2, killed=3, has_log=False)
 
 
 async def test_a_step_that_changes_its_object_runs_again_in_a_new_session(crash):
-    assert await crash("counted", saved=2, killed=3, is_doubtful=False)
+    assert await crash("counted", saved=2, killed=3)
 
 
 async def test_a_session_that_expired_is_not_scored(crash):

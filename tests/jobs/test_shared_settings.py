@@ -64,7 +64,7 @@ async def play_job(folder, bucket, *, rescore):
         policy_options={"model_name": "policy-2"},
         trained_models="policy*",
         sampling={"temperature": 0.25},
-        agent_options={"call_retries": False, "replay_effects": True, "fast_restore": True},
+        agent_options={"call_retries": False, "fast_restore": True},
         tools={"counter": "tests.jobs.agents:counter"},
         clock="real",
         group_size=2,
@@ -85,7 +85,7 @@ async def play_job(folder, bucket, *, rescore):
 async def play_run(folder, bucket, *, rescore):
     line = (
         f"--bucket {bucket} --api-key-env KEY --model-name policy-2 --trained-model policy* "
-        "--sampling temperature=0.25 --no-call-retries --replay-effects --fast-restore "
+        "--sampling temperature=0.25 --no-call-retries --fast-restore "
         "--tool counter=tests.jobs.agents:counter --clock real --samples 2 --timeout 30m "
         f"--max-turns {MAX_TURNS} --failed-reward -3 --concurrency 1 --workers 2 "
         "--config keep_latest=7"
@@ -144,7 +144,6 @@ EFFECTS = {
     "--sampling": lambda seen: seen.bodies[0]["temperature"] == 0.25,
     "--no-call-retries": lambda seen: not seen.retries_calls,
     "--tool": lambda seen: seen.tool == {"total": 7},
-    "--replay-effects": lambda seen: seen.replays_effects,
     "--fast-restore": lambda seen: seen.restores_fast,
     "--clock": lambda seen: seen.tool_clock == "real",
     "--samples": lambda seen: len(seen.rows) == 2 * len(TASKS),

@@ -237,7 +237,7 @@ async def test_a_call_that_was_too_slow_in_an_update_is_so_after_a_crash(
             folder = crash(tmp_path / "run")
         await play
     [group] = await continued(folder, model, tasks=TASKS[:1], **more)
-    assert [one.reward == 0 or (parallel_calls and one.doubtful) for one in group] == [True] * 2
+    assert [one.reward for one in group] == [0, 0]
 
 
 @pytest.mark.parametrize("parallel_calls", [False, True])
@@ -257,7 +257,7 @@ async def test_a_threads_limit_expires_although_the_response_is_stored(
         await asyncio.sleep(1)
         os.kill(worker, signal.SIGKILL)
         [group] = await play
-    assert [one.reward == 0 or (parallel_calls and one.doubtful) for one in group] == [True] * 2
+    assert [one.reward for one in group] == [0, 0]
 
 
 def judge_options(model, folder, replicas=1, **params):

@@ -169,7 +169,6 @@ SERVER_ERROR = "server_error"
 UNCERTAIN_TURNS = "uncertain_turns"
 UNCERTAIN_TIMES = "uncertain_times"
 UNCERTAIN_SESSION = "uncertain_session"
-DOUBTS_OF_A_RESCORING = UNCERTAIN_TIMES, UNCERTAIN_SESSION  # The rescored row keeps these.
 # The ways in which a run continues a history after something has interrupted it.
 RESUMPTIONS = (
     "restored",

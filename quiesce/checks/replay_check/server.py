@@ -93,7 +93,7 @@ class ReplayRun(LoopRun):
     Attributes:
         stop: Why it was stopped, or None if the loop ran to its end.
         describe_call: While a call is being issued, a function that describes it.
-        new_call: The first call that the journal lacks, which a concurrent run may make early.
+        at_new_call: Where it made its first call that the journal lacks. A concurrent run goes on.
     """
 
     scheduler: DryScheduler
@@ -104,7 +104,7 @@ class ReplayRun(LoopRun):
         self.history, self.names = history, SavedNames(history.journal)
         self.stop: Stop | None = None
         self.describe_call: Callable[[], IssuedCall] | None = None
-        self.new_call: IssuedCall | None = None
+        self.at_new_call: Stop | None = None
         self.scheduler.jobs = self.jobs = DryJobs(self.scheduler, self.names)
         self.scheduler.on_unrepeatable = partial(self.halt, UNREPEATABLE)
         self.scheduler.on_overdue = partial(self.halt, TIMED_OUT, "")
@@ -124,19 +124,23 @@ class ReplayRun(LoopRun):
         """Record in `self.stop` why and where the replay stops. Return False if it has ended."""
         if self.stop is not None or self.over:
             return False
+        is_stalled = outcome == DIVERGES and self.describe_call is None
+        self.stop = (is_stalled and self.at_new_call) or self.position(outcome, detail, where)
+        return True
+
+    def position(self, outcome: Outcome, detail: str = "", where: str = "") -> Stop:
         work, journal = self.work, self.journal
         if outcome != GOES_ON:
             if CURRENT.get() is self.scheduler:
                 where = where or running_at(inspect.currentframe())
             where = where or waiting_at(work and work.get_coro())
-        self.stop = Stop(
+        return Stop(
             outcome, detail, where,
             matched_calls=min(journal.issued, len(self.history.journal.entries)),
-            unmatched_call=self.describe_call() if self.describe_call else self.new_call,
+            unmatched_call=self.describe_call() if self.describe_call else None,
             awaited=replay.awaited if (replay := self.scheduler.replay) else None,
             ended=work is not None and work.done(),
         )  # fmt: skip
-        return True
 
     def _on_idle(self) -> None:
         """Handle a loop that is still waiting after all recorded events were replayed.
@@ -218,7 +222,7 @@ class ReplayTransport(JournalTransport):
         try:
             entry = issue()
             if entry.number > len(run.history.journal.entries):
-                run.new_call = run.new_call or describe_call()
+                run.at_new_call = run.at_new_call or run.position(DIVERGES)
                 if run.history.finished:
                     run.halt(DIVERGES)
             return entry

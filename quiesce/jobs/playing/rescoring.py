@@ -288,11 +288,6 @@ class JobRescoring:
         columns = {name: row[name] for name in _RESULT_COLUMNS if name in row}
         new = rescored_history(old, reply)
         digest = result_digest_of(new)
-        # This rescoring may have reused what an earlier one has recorded in doubt.
-        earlier = rl.old_code.current_row(entry, {})
-        for name in (f"{mark}_at" for mark in wire.DOUBTS_OF_A_RESCORING):
-            if turns := row.get(name) or earlier.get(name):
-                columns[name] = turns
         run = old.run
         # Even with the same reward, the next rescoring must not get the old results of tools.
         if self._reruns_tools or digest != result_digest_of(old):

@@ -418,11 +418,6 @@ class LoopRun(ServerRun):
             if kind in (*_AFTER_A_CRASH, "forked") and not is_marked:
                 journal.note_resumption("repeated_effects", turns)
 
-    def note_doubt(self, mark: str) -> None:
-        """Give the sample a mark such as `uncertain_turns`, unless it has that."""
-        if all(kind != mark for kind, _ in self.journal.resumptions):
-            self.journal.note_resumption(mark)
-
     def note_end(self) -> None:
         """Note how far the date of a fork or a rescoring lags."""
         if self.scheduler.catch_up.keeps_date:

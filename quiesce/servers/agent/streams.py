@@ -43,10 +43,6 @@ class PiecewiseReply:
         self._head = head
         self._body = body
 
-    @property
-    def has_pieces(self) -> bool:
-        return bool(self._body)
-
     def release(self, size: int) -> None:
         """Let the agent read up to this many bytes."""
         if self.reader is None:

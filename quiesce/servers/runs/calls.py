@@ -603,7 +603,7 @@ async def _read(
             call.mark_head_received()
             pieces = other_hosts.ArrivingBody(response.status_code, response.headers.raw, on_piece)
             async for piece in response.aiter_bytes():
-                call.mark_received(is_stream="content-length" not in response.headers)
+                call.mark_received()
                 pieces.add(piece)
             body = pieces.reply().body
     return (body, report) if report else work.split_trailer(body)

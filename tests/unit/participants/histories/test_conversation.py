@@ -82,7 +82,7 @@ def test_a_loop_on_real_servers_is_shown_turn_by_turn(tmp_path: Path) -> None:
     assert (first["tools"], second["tools"]) == (["price"], None)
     assert (heard(second), second["continues"], second["dropped"]) == ([("tool", "5")], 1, 0)
     assert (second["reply"][0]["text"], second["stop"]) == ("It is 5.", "stop")
-    assert second["at_s"] == first["took_s"] > 0
+    assert second["at_s"] >= first["took_s"] > 0
     assert told["tokens"] == tokens(history) == {"prompt": 2, "generated": 5}
 
 

@@ -68,9 +68,10 @@ def test_a_loop_that_depends_on_process_memory_starts_over():
     said = failure(remembers, model=MODEL)
     assert "remembers: 2 cuts: 0 exact, 2 started over, 0 wrong" in said
     assert (
-        "turn 1: started over: replay_mismatch: call 1, POST policy/v1/chat/completions: "
-        "body['messages'][0]['content'] is 'life 2', not 'life 1'"
+        "turn 1: started over: it kept 0 of 1 replies, and differs in call 1, "
+        "POST policy/v1/chat/completions, at messages[0].content"
     ) in said
+    assert 'saved: {"messages":[{"role":"user","content":"life 1"}]}' in said
     assert check_loop(remembers, model=MODEL, may_start_over=True).count("started over") == 2
 
 

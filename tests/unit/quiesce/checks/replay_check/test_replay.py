@@ -112,7 +112,7 @@ CHANGES: list[tuple[dict[str, Any], str, int | None, int | None]] = [
     ({"system": "Be brief."}, f"another body for {CHAT}, at messages[0].content", 1, 0),
     ({"think": other_from_turn_2}, f"another body for {CHAT}, at messages[*].content", 2, 1),
     ({"think": other_key_order}, f"another body for {CHAT}, in key order, spacing or nulls", 1, 0),
-    ({"act": swapped}, "calls in another order: POST tools/add before POST tools/add", 1, 1),
+    ({"act": swapped}, "", None, None),
     ({"act": other_route}, "another call: POST tools/look in place of POST tools/add", 1, 1),
     (
         {"act": one_more},
@@ -120,7 +120,7 @@ CHANGES: list[tuple[dict[str, Any], str, int | None, int | None]] = [
         1,
         1,
     ),
-    ({"act": in_sequence}, "waits where the saved run continued with POST tools/add", 1, 1),
+    ({"act": in_sequence}, "", None, None),
     ({"rest": no_sleep}, "", None, None),
     ({"rest": no_note}, f"a missing call: step {loops.__name__}.note", 1, 1),
     ({"rest": other_note}, f"other arguments for step {loops.__name__}.note", 1, 1),

@@ -65,7 +65,7 @@ async def test_an_impossible_operation_is_refused(mode, action, status):
         assert (await http.post(URL, json={"action": action})).status_code == status
 
 
-def test_opening_a_websocket_with_aiohttp_logs_a_warning(caplog):
+def test_a_loop_that_opens_a_websocket_with_aiohttp_runs_again():
     async def loop(task, http):
         async with aiohttp.ClientSession() as session:
             with contextlib.suppress(aiohttp.WSServerHandshakeError):
@@ -73,8 +73,9 @@ def test_opening_a_websocket_with_aiohttp_logs_a_warning(caplog):
         await turn(http)
 
     with served(app) as url:
-        assert "1 ran again" in str(check_loop(loop, model=["go"], may_start_over=True))
-    assert "opens a WebSocket" in caplog.text
+        report = str(check_loop(loop, model=["go"], may_start_over=True))
+    assert "1 ran again" in report
+    assert "opens a WebSocket" in report
 
 
 @pytest.mark.parametrize(
