@@ -116,7 +116,7 @@ SHARED = {
         "clock",
         "{active,real}",
         "whether the clock of a replayed tool leaves out downtime, or is the 'real' one",
-        "replay.md#clocks",
+        "agent-code.md#the-clock-of-a-replayed-tool",
         job_default="active",
         run_default="active",
     ),

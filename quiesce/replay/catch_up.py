@@ -42,10 +42,14 @@ class CatchUpClock:
     overlaps_calls = True
     _slack_s = SLACK_S
     _logged_s = math.inf
+    _held_before_s = 0.0
 
-    def __init__(self, beginning: Beginning, real_s: Callable[[], float]) -> None:
+    def __init__(
+        self, beginning: Beginning, real_s: Callable[[], float], held_s: Callable[[], float]
+    ) -> None:
         self._beginning = beginning
         self._real_s = real_s
+        self._held_s = held_s
         self._began_s = real_s()
         self._offset_s = self._began_s - beginning.at_us / 1e6
 
@@ -69,6 +73,7 @@ class CatchUpClock:
     def begin(self) -> None:
         """Start the clocks, because the run's code is about to start."""
         self._began_s = self._real_s()
+        self._held_before_s = self._held_s()
         self._offset_s = self._began_s - self._beginning.at_us / 1e6
         if self.keeps_date:
             self.lag_ns = round(self._offset_s * 1e9)
@@ -114,8 +119,9 @@ class CatchUpClock:
     @property
     def is_late(self) -> bool:
         """Whether going live now would give the run a wrong duration, or a request a stale time."""
-        # What it has lost by being slow matters only if it measures time.
-        excused_s = 0.0 if self.is_observed else self._real_s() - self._began_s
+        # What it has lost by being slow matters only if it measures time. Any clock shows a hold.
+        held_s = self._held_s() - self._held_before_s
+        excused_s = held_s if self.is_observed else self._real_s() - self._began_s
         return self._slack_s < self.left_s - excused_s < math.inf
 
     def excuse(self) -> None:

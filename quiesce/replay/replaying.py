@@ -13,7 +13,7 @@ from bisect import bisect_left
 from typing import TYPE_CHECKING
 
 from quiesce.replay.catch_up import SLACK_S, TOLERANCE_S
-from quiesce.replay.run_clock import MIN_GAP_S
+from quiesce.replay.run_clock import MIN_GAP_S, Timer
 from quiesce.replay.work_time import EPSILON_S, Stopwatch
 from quiesce.storage.journal.journal import (
     GIVEN_UP,
@@ -298,21 +298,38 @@ class Replay:
             self._check_again(PACING_CHECK_S)
             return
         position = None if gives_up else self._first_possible()
-        if position is None:  # It waits for something else, as it would in plain Python.
-            self._watch.set(self.now_s())
-            self._limit_s = self._latest_s = math.inf
         if position is not None:
             self._deliver_in_time(position)
-        elif number := run.deliver_unsaved({event.key for event in self._left.values()}):
+            return
+        # Other runs may now hold what it once got at once, so that wait does not count.
+        is_queued = run.has_peers and not (is_working or gives_up or self._clock.calls)
+        if self._limit_s < math.inf:
+            self._watch.set(self.now_s())
+        self._limit_s = math.inf
+        self._latest_s = max(self.now_s(), self._horizon_s()) if is_queued else math.inf
+        timer = self._next_poll() if is_queued else self._clock.next_timer()
+        left_s = math.inf if timer is None else timer.when() - self._watch.read_s()
+        if number := run.deliver_unsaved({event.key for event in self._left.values()}):
             self._note_unsaved(number)
         elif stalled_s >= SLACK_S and (mismatch := self._mismatch(is_late, is_working)):
             run.on_stall(mismatch)
-        elif (left_s := self._clock.next_deadline_s() - self.now_s()) <= TOLERANCE_S:
-            self._fire_in_time()
-        else:
+        elif timer is None or left_s > TOLERANCE_S:
             if self._clock.calls and stalled_s >= PATIENCE_S and run.catch_up.overlaps_calls:
                 run.may_send.set()  # Such a call may hold what the missing ones wait for.
             self._check_again(min(left_s, max(PATIENCE_S, stalled_s / 4)), is_polling=False)
+        elif is_queued:
+            self.move_to(0.0)
+            self._clock.release(timer)
+        else:
+            self._fire_in_time()
+
+    def _next_poll(self) -> Timer | None:
+        """Return the first sleep, or the first limit that the saved run may have reached too."""
+        timers = self._clock.timers.values()
+        polls = (
+            it for it in timers if not it.is_time_limit or it.when() < self._latest_s + SLACK_S
+        )
+        return min(polls, key=Timer.when, default=None)
 
     def _note_unsaved(self, number: int) -> None:
         """Record how long a call has taken whose outcome has no event, for the next replay."""

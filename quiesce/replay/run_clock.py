@@ -143,7 +143,7 @@ class RunClock(WorkClock):
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
         super().__init__(holds, begin.at_us / 1e6)
         self.timers: dict[int, Timer] = {}
-        self.catch_up = CatchUpClock(begin, holds.real_s)
+        self.catch_up = CatchUpClock(begin, holds.real_s, holds.read_held_s)
         self.event_s = begin.at_us / 1e6
         self.ahead_s = 0.0
         self.worked_s = 0.0
@@ -241,11 +241,13 @@ class RunClock(WorkClock):
         return all(call.at_s >= end_s for call in self.calls.values() if call.is_finished)
 
     def _calls_behind(self, end_s: float) -> list[OpenCall]:
-        """Return the model calls and commands that may be delayed, and end before this time."""
+        """Return the calls that are saved or may be delayed, and that end before this time."""
         return [
             call
             for call in self.calls.values()
-            if call.has_reports and not call.is_finished and call.confirmed_s < end_s - MAX_LEAD_S
+            if not call.is_finished
+            if call.saved_until_s < end_s - EPSILON_S
+            or (call.has_reports and call.confirmed_s < end_s - MAX_LEAD_S)
         ]
 
     async def until_due(self, number: int) -> None:
@@ -293,7 +295,9 @@ class RunClock(WorkClock):
         return None if self.next_deadline_s() == math.inf else self.timers[self._deadlines[0][1]]
 
     def release_next_timer(self) -> None:
-        timer = self.timers[heapq.heappop(self._deadlines)[1]]
+        self.release(self.timers[heapq.heappop(self._deadlines)[1]])
+
+    def release(self, timer: Timer) -> None:
         if self.replay is None:
             self.catch_up.skip_to(self.peek_s() + self.ahead_s)
         self._begin_reaction(has_slept=True)

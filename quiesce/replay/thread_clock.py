@@ -125,10 +125,6 @@ class ThreadClock:
     def read_wall_ns(self, reader: FrameType) -> int:
         return self.read_ns(reader) + self.epoch_ns
 
-    def peek_ns(self) -> int:
-        """Return the monotonic time without recording it."""
-        return max(self._source() + self._offset_ns, self.last_ns)
-
     def _take_saved(self, place: str) -> int | None:
         due = self._due
         if place not in due:
@@ -149,10 +145,6 @@ class ThreadClock:
         self.epoch_ns = (wall_us - at_us) * 1000
         self._enter_span(at_us)
         self._set(at_us * 1000)
-
-    def resume_at(self, at_ns: int) -> None:
-        """End a wait at this time, but never go back behind a reading."""
-        self._offset_ns = max(at_ns, self.last_ns) - self._source()
 
     def _enter_span(self, span_us: int) -> None:
         self.span_us = span_us

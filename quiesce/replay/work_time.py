@@ -207,6 +207,7 @@ class OpenCall:
         self.has_reports = False
         self.is_read_live = False  # whether its agent gets each piece as it arrives
         self.awaits_reader = False
+        self.saved_until_s = math.inf  # If it is a saved one, it delivers nothing before this time.
         self.last_try = Work(0.0, 0.0)
         self._holds = holds
         self._on_change = on_change
@@ -272,6 +273,11 @@ class OpenCall:
         self.end_try()
         self.opened_s += at_s - self.began_s
         self.began_s = at_s
+
+    def expect_saved(self, at_s: float) -> None:
+        """Note when the next piece or the outcome of this saved call is due."""
+        self.saved_until_s = at_s
+        self._on_change()
 
     def continue_at(self, at_s: float) -> None:
         """Count the try in flight as having come this far on the rollout's clock."""

@@ -100,7 +100,9 @@ def for_rerun(
     entries = []
     for entry in record.entries:
         began_ms = entry.times_ms[:1] or (times_ms[bisect_left(issued, entry.number)],)
-        span_ms = began_ms + (entry.times_ms[1:] or ended_ms.get(entry.number, ()))
+        # Release 0.4.0 did not record when a call was given up.
+        unknown_ms = tuple(times_ms[-1:]) if entry.abandoned else ()
+        span_ms = began_ms + (entry.times_ms[1:] or ended_ms.get(entry.number, unknown_ms))
         is_live = entry.server in unsaved_tools or (is_user_step(entry) and not keeps_steps)
         is_live |= entry.server in overlapped
         entries.append(evolve(as_unused(entry) if is_live else entry, times_ms=span_ms))
@@ -159,7 +161,7 @@ class SavedCalls:
             or (was_replay and not is_user_step(calls[0]))
         }
         self.has_stood_in = False
-        self._met = set[int]()  # the abandoned calls that this run has made again
+        self._unanswered: dict[int, Entry] = {}  # abandoned calls, by the number that repeats each
         self._turns_before_new_call: int | None = None
 
     @property
@@ -209,7 +211,14 @@ class SavedCalls:
             if entry.is_kind(server, method, route, digest) and entry.inputs in ("", inputs)
         ]
         equal.sort(key=lambda entry: entry.sender != sender)
-        if entry := next((e for e in equal if _is_usable(e, is_session=is_session)), None):
+        entry = next((e for e in equal if _is_usable(e, is_session=is_session)), None)
+        if not is_session and (in_vain := _first_in_vain(equal, entry, sender)):
+            entry = next((e for e in equal if not (e.outcome or e.abandoned)), None)
+            left.remove(in_vain)
+            self._unanswered[entry.number if entry else self._journal.size + 1] = in_vain
+            if entry is None:
+                return None
+        if entry is not None:
             left.remove(entry)
             self._has_skipped_step |= is_user_step(entry) and entry.outcome is not None
             return entry.number
@@ -223,18 +232,14 @@ class SavedCalls:
         return None
 
     def unanswered_s(self, entry: Entry) -> float:
-        """Return for how long an earlier run has waited in vain for a call like this new one.
+        """Return for how long an earlier run has waited in vain for the call that this repeats."""
+        saved = self._unanswered.get(entry.number)
+        return 0.0 if saved is None else (saved.times_ms[-1] - saved.times_ms[0]) / 1e3
 
-        Each such wait counts once. One that an outage has caused does not count.
-        """
-        left = self._left.get(self._series_of(entry.server, entry.route), [])
-        for saved in left:
-            is_equal = saved.is_kind(entry.server, entry.method, entry.route, entry.digest)
-            has_verdict = isinstance(saved.outcome, Failure) and saved.outcome.verdict
-            if is_equal and saved.abandoned and not has_verdict and saved.number not in self._met:
-                self._met.add(saved.number)
-                return (saved.times_ms[-1] - saved.times_ms[0]) / 1e3
-        return 0.0
+    def replace_unanswered(self, entry: Entry) -> None:
+        """Let a call take the place of the one that it repeats, now that it has waited as long."""
+        if saved := self._unanswered.pop(entry.number, None):
+            self._journal.discard(saved)
 
     def finish(self, *, has_failed: bool) -> None:
         """Take the calls that the loop has not repeated out of the sample.
@@ -250,7 +255,7 @@ class SavedCalls:
             if has_failed and not has_moved_on:
                 raise ReplayMismatch(detail)
             self._drop(detail, [series for series in self._left if series[0] not in self._sessions])
-        for entry in itertools.chain(*self._left.values()):
+        for entry in itertools.chain(*self._left.values(), self._unanswered.values()):
             if entry.server not in self._sessions:
                 self._journal.discard(entry)
 
@@ -279,6 +284,21 @@ def _is_usable(entry: Entry, *, is_session: bool) -> bool:
     """Return False if the loop got no outcome, or it is unclear what the call did to a session."""
     is_certain = not is_session or isinstance(entry.outcome, Reply | None)
     return is_certain and not entry.abandoned
+
+
+def _first_in_vain(equal: Sequence[Entry], usable: Entry | None, sender: int) -> Entry | None:
+    """Return the abandoned call that precedes the usable one, unless an outage was its cause."""
+
+    def rank(entry: Entry) -> tuple[bool, int]:
+        return entry.sender != sender, entry.times_ms[0]
+
+    in_vain = [
+        entry
+        for entry in equal
+        if entry.abandoned and not (isinstance(entry.outcome, Failure) and entry.outcome.verdict)
+    ]
+    first = min([*in_vain, *filter(None, [usable])], key=rank, default=None)
+    return None if first is usable else first
 
 
 def _overlap(calls: Sequence[Entry]) -> bool:

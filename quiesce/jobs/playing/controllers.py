@@ -530,7 +530,9 @@ class JobController(RlController):
                 lost = self._without_shared_rows(rows[other.rollout_id], [other]) - {*other.rows}
                 self.costs.started_over(wire.STUCK, len(lost), await count_tokens(self.plane, lost))
 
-    async def _start_over_with_replies(self, entry: LedgerEntry, reason: str) -> bool:
+    async def _start_over_with_replies(
+        self, entry: LedgerEntry, reason: str, *, counted: bool = False
+    ) -> bool:
         """Start a rollout over with its group, and return False if its run has been replaced.
 
         Alone it might call a judge, or wait in memory, for siblings that are past that point.
@@ -544,7 +546,6 @@ class JobController(RlController):
             members = self._members(now)
             finished = [member.rollout_id for member in members if member.needs_row]
             await self._source.to_play_again(self, finished)  # Only their rows may have the task.
-            blamed = name if reason == wire.SPLIT_GROUP else ""  # Its call may cause the crashes.
             names = [member.rollout_id for member in members]
             await start_over_with_replies(
                 self,
@@ -552,7 +553,7 @@ class JobController(RlController):
                 permit,
                 names,
                 reason,
-                blamed=blamed,
+                blamed=name if counted else "",
                 history_of=self._history_of,
             )
             self.old_code.forget(names)
@@ -714,9 +715,12 @@ class JobController(RlController):
         before = self.in_flight(request)
         if before is None:
             return
-        may_retry = reason == wire.SPLIT_GROUP and before.start_overs < self.max_start_overs
+        # A group that gets stuck with its replies, too, may get further without them.
+        is_of_group = reason == wire.SPLIT_GROUP or reason == wire.STUCK != before.reason
+        may_retry = is_of_group and before.start_overs < self.max_start_overs
         if self._journals is not None and (may_retry or reason == wire.UNLOGGED_CHANGE):
-            if not await self._start_over_with_replies(before, reason):
+            is_blamed = counted and is_of_group  # Its own code may be the cause.
+            if not await self._start_over_with_replies(before, reason, counted=is_blamed):
                 return
         else:
             if reason == wire.STUCK:

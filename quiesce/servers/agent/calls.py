@@ -351,6 +351,8 @@ class OutgoingCalls(CallSender):
             return entry.outcome
 
         self._detach(entry, wait, Context())
+        call = self._clock.call(entry.number)
+        call.expect_saved(call.began_s)
 
     async def _pass_saved_time(self, entry: Entry) -> None:
         """Finish a saved call as soon as the run's clocks can skip the rest of its time."""
@@ -373,8 +375,12 @@ class OutgoingCalls(CallSender):
         call.finish(max(0.0, end_s - call.began_s))
 
     async def _skip_to(self, call: OpenCall, at_s: float) -> None:
+        scheduler = self._run.scheduler
+        call.expect_saved(at_s)
         while not call.is_finished and call.at_s < at_s - EPSILON_S:
-            if not (wait_s := self._run.scheduler.wait_s(at_s + self._clock.ahead_s)):
+            wait_s = scheduler.wait_s(at_s + self._clock.ahead_s)
+            # Its other tasks may be about to make calls or set timers, at the present time.
+            if not wait_s and (scheduler.is_busy_waiting or not scheduler.has_ready_callbacks):
                 break
             await asyncio.sleep(min(wait_s, PACING_CHECK_S))
         call.continue_at(at_s)
@@ -389,6 +395,7 @@ class OutgoingCalls(CallSender):
         call.begin_try()
         while not call.is_finished and (left_s := waited_s + SLACK_S - call.estimate.worked_s) > 0:  # noqa: ASYNC110
             await asyncio.sleep(max(left_s, PACING_CHECK_S))
+        saved_calls.replace_unanswered(entry)
         call.begin_at(call.at_s)
 
     def is_unresolved(self, entry: Entry) -> bool:
@@ -421,6 +428,8 @@ class OutgoingCalls(CallSender):
         if not journal.entry(entry.number).abandoned:
             self.log_soon()  # A crash must not undo a timeout.
         journal.abandon(entry)
+        if self._run.saved_calls is not None and not self._run.over:
+            self._run.saved_calls.replace_unanswered(entry)
         self._judge_cancellation(entry)
         self._clock.close_call(entry.number, is_delivered=False)
         task = self._tasks.get(entry.number)

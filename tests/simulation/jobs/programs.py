@@ -81,6 +81,7 @@ class Record:
     updates_s: list[tuple[float, float]] = field(factory=list)
 
     def receive(self, group, name: str, step: int | None = None) -> list[Sample]:
+        assert not any(getattr(it, "doubtful", False) for it in group)
         samples = [
             Sample(
                 f"{name}.{n}",

@@ -14,7 +14,9 @@ import pytest
 
 from quiesce import elapsed, step
 from quiesce.checks import virtual_time
+from quiesce.replay.catch_up import CatchUpClock
 from quiesce.replay.context import current_run
+from quiesce.storage.journal.journal import Beginning
 from quiesce.storage.journal.unrecorded import CONNECTION, PROCESS
 from tests.gym_world import GymHarness, fence
 from tests.unit.quiesce.replay.crashing import MODEL_S, Crashes, chat
@@ -203,3 +205,16 @@ def test_elapsed_works_in_a_step_and_outside_a_rollout(tmp_path):
 
     assert Crashes(tmp_path, agent, kind=None).reply.result == pytest.approx(MODEL_S, abs=0.1)
     assert time.monotonic() <= elapsed() <= time.monotonic()
+
+
+def test_a_pause_does_not_make_a_restore_late():
+    real_s = held_s = 0.0
+    clock = CatchUpClock(Beginning("seed", 0, 0), lambda: real_s, lambda: held_s)
+    clock.plan(skippable_s=100, logged_s=100)
+    clock.begin()
+    clock.is_observed = True
+    real_s += 60
+    clock.skip_to(100)
+    assert clock.is_late
+    held_s += 60
+    assert not clock.is_late
