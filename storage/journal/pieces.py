@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Iterable
 
 from attrs import evolve
 
@@ -12,6 +13,9 @@ from quiesce.util.reply import Reply
 # On such a reply: after how many milliseconds the agent got its first piece, and its last.
 PIECE_TIMES = "x-quiesce-piece-times"
 CUT = "x-quiesce-cut", "yes"  # on one that ends where its agent has closed it
+# On a tool's response: the time and the size so far of each piece, as "ms:bytes ms:bytes".
+PIECES = "x-quiesce-pieces"
+FAILURE = "x-quiesce-failure"  # on one that ends in an error, such as a read timeout: its kind
 
 
 def with_piece_times(reply: Reply, first_s: float, last_s: float) -> Reply:
@@ -26,6 +30,22 @@ def piece_times_s(outcome: Reply | Failure | None) -> tuple[float, float] | None
         return None
     first_ms, last_ms = map(int, times.split())
     return first_ms / 1e3, last_ms / 1e3
+
+
+def with_pieces(reply: Reply, pieces: Iterable[tuple[float, int]]) -> Reply:
+    header = PIECES, " ".join(f"{round(at_s * 1e3)}:{size}" for at_s, size in pieces)
+    return Reply(reply.status, (*reply.headers, header), reply.body)
+
+
+def pieces_of(reply: Reply) -> list[tuple[float, int]]:
+    pairs = (piece.split(":") for piece in dict(reply.headers).get(PIECES, "").split())
+    return [(int(at_ms) / 1e3, int(size)) for at_ms, size in pairs]
+
+
+def failure_after(outcome: Reply | Failure) -> Failure | None:
+    """Return the error that follows a stream's last piece, if there is one."""
+    kind = dict(outcome.headers).get(FAILURE) if isinstance(outcome, Reply) else None
+    return Failure(kind, "") if kind else None
 
 
 def without_lost_pieces(record: Record) -> Record:

@@ -47,6 +47,7 @@ GROUP_ANSWER = "x-quiesce-group-answer"
 SHARED = "shared"
 OVERTAKEN = "overtaken"
 ANSWERS_LOGGED = "/x-quiesce/answers-logged"
+UNFINISHED = "x-quiesce-unfinished"  # on that: the number of a call whose stream has not ended
 # A GET of this, with UNANSWERED, returns that verdict for a call that has got no response.
 WAS_OVERTAKEN = "/x-quiesce/was-overtaken"
 # On a session's first call: a lost run may have made it, with the same ids.

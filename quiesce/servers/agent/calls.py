@@ -3,8 +3,8 @@
 This code runs outside the run's context, so the run's clock, timeouts and cancellations do not
 affect it. The loop receives each outcome through its scheduler.
 
-A loop receives a model's stream as it arrives, and a tool's once it is complete. Endless streams,
-which subscribe to a server's future messages, are refused.
+A loop receives the stream of a model or a stateless tool as it arrives, and a session's once it is
+complete. Subscriptions to the future messages of a session or an MCP server are refused.
 """
 
 from __future__ import annotations
@@ -96,6 +96,7 @@ from quiesce.storage.journal.journal import (
     rewound,
     sessions_in_overlap,
 )
+from quiesce.storage.journal.pieces import CUT, failure_after
 from quiesce.storage.journal.unrecorded import CONNECTION, EVENT, Unrecorded
 from quiesce.storage.journal.websocket_calls import PIPELINED
 from quiesce.storage.upgrade.replays import DELAYED
@@ -770,10 +771,12 @@ class OutgoingCalls(CallSender):
         """Send a tool call, after any earlier ones to its session, and journal its outcome."""
         if entry.is_other_host:
             return await self._other_host_call(entry, request)
-        if subscribes(request):
+        is_stateless = entry.server in self._gate.stateless
+        is_mcp = "mcp-protocol-version" in request.headers or "mcp-method" in request.headers
+        if subscribes(request) and (is_mcp or not (is_stateless and self._run.recover)):
             self.settle(entry, NO_SUBSCRIPTION)
             return NO_SUBSCRIPTION
-        if entry.server in self._gate.stateless:
+        if is_stateless:
             return await self._stateless_call(entry, request)
         if self._rebuilder is not None:
             await self._run.scheduler.replayed.wait()  # A rebuild needs all earlier requests.
@@ -905,22 +908,34 @@ class OutgoingCalls(CallSender):
         # A model's replies are independent, and so are the commands in sandboxes.
         if self._run.group_header and kind == "tool" and entry.server != wire.TERMINAL:
             request.headers.update(self._stateless_names.headers_for(entry, self._tasks))
+            if recovery.REPEATS in request.headers and self.streams.breaks_of(entry):
+                request.headers[recovery.CUT_OFF] = "yes"
+                self._retried_in_group += (entry.number,)
         request.headers[READS_TRAILER] = "yes"
+        judged = None
 
         async def send() -> Outcome:
+            nonlocal judged
+            judged = self._judged.get(entry.number)
             send_once = partial(self._send_with_retries, entry, request, {})
             return await self._in_time(entry, request, send_once)
 
         self._stateless.add(entry.number)
         try:
             sending = self._with_retries(entry, request, kind, send)
-            outcome = await (
-                self.streams.until_closed(entry, sending) if kind == "judge" else sending
-            )
+            outcome = await self.streams.until_closed(entry, sending, is_tool=kind == "tool")
         finally:
             self._stateless.discard(entry.number)
+        # The agent may have closed the stream because its tool is down.
+        may_be_outage = kind == "tool" and isinstance(outcome, Reply) and CUT in outcome.headers
+        if may_be_outage and judged and (verdict := judged.cancel(follows_401=False)):
+            self._move(entry, STATELESS)
+            if await verdict:
+                raise await self.streams.go_back(entry)
         if isinstance(outcome, Failure) and outcome.kind == READ_TIMEOUT.kind:
             self._note_wait_in_vain(entry)
+        if isinstance(outcome, Failure):
+            outcome = await self.streams.with_events(entry, outcome)
         if isinstance(outcome, Reply) and recovery.GROUP_ANSWER in dict(outcome.headers):
             outcome = await self._once_answers_are_logged(entry, outcome)
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
@@ -935,14 +950,21 @@ class OutgoingCalls(CallSender):
 
     async def _once_answers_are_logged(self, entry: Entry, reply: Reply) -> Reply:
         """Wait, on no clock, until the tool has logged what it has answered the other members."""
-        if not reply.good and (recovery.GROUP_ANSWER, recovery.OVERTAKEN) in reply.headers:
+        is_overtaken = (recovery.GROUP_ANSWER, recovery.OVERTAKEN) in reply.headers
+        if is_overtaken and not reply.good:
             raise self._run.cancel(wire.SPLIT_GROUP, f"{entry.server} has failed a repeated call.")
+        is_unfinished = CUT in reply.headers or failure_after(reply) is not None
+        if is_overtaken and is_unfinished:  # The agent may have waited for absent partners.
+            detail = f"{entry.server} has not finished its response to a repeated call."
+            raise self._run.cancel(wire.SPLIT_GROUP, detail)
         self._clock.call(entry.number).finish()
         self._move(entry, STATELESS)
         router = self._router
         rollout_id = self._run.rollout_id
         url = router.url_for(entry.server, rollout_id, recovery.ANSWERS_LOGGED.encode())
         request = httpx.Request("GET", url, headers={wire.ROLLOUT: rollout_id})
+        if is_unfinished:
+            request.headers[recovery.UNFINISHED] = str(entry.number)
         with contextlib.suppress(TimeoutError):  # The tool was declared lost.
             async with router.canceller.calling(router.server_for(entry.server, rollout_id)):
                 await self._send_unrecorded(entry.server, request)

@@ -13,20 +13,24 @@ from typing import Any, Protocol
 
 import httpx
 
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
 from quiesce.replay.event_stream import EventStream
 from quiesce.replay.other_hosts import OnPiece
 from quiesce.servers.agent.runs import LoopRun
 from quiesce.servers.agent.streams import LiveStream, PiecewiseReply, SavedStream
 from quiesce.servers.hold.gate import GateView
 from quiesce.servers.http import correction
+from quiesce.servers.runs.call_errors import NOT_THE_SAMPLES, with_verdict
 from quiesce.servers.runs.calls import Outcome
 from quiesce.servers.runs.retries import Retries
 from quiesce.servers.runs.rollout_states import GATE, STATELESS
-from quiesce.storage.journal.journal import Entry
-from quiesce.storage.journal.pieces import CUT, piece_times_s, with_piece_times
+from quiesce.storage.journal.journal import Entry, Failure
+from quiesce.storage.journal.pieces import CUT, failure_after, piece_times_s, with_piece_times
 from quiesce.util.reply import Reply
 
-MAX_BROKEN_STREAMS = 3  # The agent then gets that reply only once it is generated, or its error.
+# The agent then gets a model's reply only once it is generated, and a tool counts as unreachable.
+MAX_BROKEN_STREAMS = 3
 
 
 class _Calls(Protocol):
@@ -50,7 +54,8 @@ class RunStreams:
         self._gate = gate
         self._retries = retries
         self._calls = calls
-        self._judges: dict[int, asyncio.Timeout] = {}  # what ends each call to a judge
+        self._scopes: dict[int, asyncio.Timeout] = {}  # what ends each call to a judge or a tool
+        self._to_tools: set[int] = set()
         self._readers: tuple[EventStream, ...] = ()  # those that may be open
 
     # -- the agent's side ----------------------------------------------------------------------
@@ -75,7 +80,10 @@ class RunStreams:
         def finish(outcome: asyncio.Future[Any]) -> None:
             del self.open[entry.number]
             try:
-                stream.finish(receive(outcome.result()))
+                if failure := failure_after(result := outcome.result()):
+                    stream.release_rest(result)
+                    result = failure
+                stream.finish(receive(result))
             except Exception as error:  # noqa: BLE001  # The agent's next read raises it.
                 stream.finish(error)
 
@@ -100,7 +108,7 @@ class RunStreams:
     async def begin_try(self, entry: Entry, request: httpx.Request) -> OnPiece | None:
         """Return what gets the pieces of a try. Raises Refused if the agent has read another."""
         run = self._run
-        if not (entry.call or (run.recover and entry.number in self._judges)):
+        if not (entry.call or (run.recover and entry.number in self._scopes)):
             return None
         if isinstance(earlier := self.open.get(entry.number), LiveStream):
             if earlier.reader is not None and earlier.sample_id:
@@ -109,26 +117,40 @@ class RunStreams:
                 return earlier.feed
             earlier.stop()
             if earlier.reader is not None:
-                self._count_break(entry, earlier)
-                self._move(entry, GATE)
-                await self._gate.until_open()
-                raise await run.go_back_to_lost_stream()
-        if b"stream" not in request.content and b"stream" not in request.url.raw_path:
+                raise await self.go_back(entry)
+        is_tool = entry.number in self._to_tools
+        if not (is_tool or b"stream" in request.content or b"stream" in request.url.raw_path):
             return None
-        breaks = self._retries.setback_of(run.rollout_id).broken_streams[entry.digest]
-        may_go_back = run.recover is not None and breaks < MAX_BROKEN_STREAMS
-        stream = LiveStream(run, entry, is_handed_over=may_go_back)
+        may_go_back = run.recover is not None and self.breaks_of(entry) < MAX_BROKEN_STREAMS
+        stream = LiveStream(run, entry, is_handed_over=may_go_back, is_from_tool=is_tool)
         stream.on_taken = partial(self._on_taken, entry)
         stream.on_generated = partial(self._on_generated, entry)
         self.open[entry.number] = stream
         return stream.feed
 
+    async def go_back(self, entry: Entry) -> Refused:
+        """End the run, because an outage has ended a stream that its agent has begun to read."""
+        stream = self.open[entry.number]
+        assert isinstance(stream, LiveStream)
+        self._count_break(entry, stream)
+        self._move(entry, GATE)
+        await self._gate.until_open()
+        if stream.is_from_tool and self.breaks_of(entry) > MAX_BROKEN_STREAMS:
+            detail = f"The server {entry.server} keeps breaking off its response."
+            return await self._run.suspend(wire.SERVER_AWAY, detail)
+        return await self._run.go_back_to_lost_stream()
+
+    def breaks_of(self, entry: Entry) -> int:
+        """Return how many streams the rollout has lost for this request."""
+        return self._retries.setback_of(self._run.rollout_id).broken_streams[_key_of(entry)]
+
     def _count_break(self, entry: Entry, stream: LiveStream) -> None:
         """Count a lost stream, unless a pause has ended it. A reply may span many of those."""
         run = self._run
-        if run.clock.holds.released_s < stream.began_s and not self._gate.closed:
+        has_met_pause = run.clock.holds.released_s >= stream.began_s or self._gate.closed
+        if stream.is_from_tool or not has_met_pause:
             setback = self._retries.setback_of(run.rollout_id)
-            setback.broken_streams[entry.digest] += 1
+            setback.broken_streams[_key_of(entry)] += 1
             self._retries.setbacks[run.rollout_id] = setback
 
     def _on_generated(self, entry: Entry) -> None:
@@ -139,9 +161,9 @@ class RunStreams:
         if self._run.over or (sending := self._calls.task_of(entry.number)) is None:
             return
         call = self._run.clock.call(entry.number)
-        if call.is_read_live:
+        if call.is_read_live or entry.number in self._to_tools:
             call.finish(call.estimate.worked_s)
-        if (scope := self._judges.get(entry.number)) is not None:
+        if (scope := self._scopes.get(entry.number)) is not None:
             scope.reschedule(0.0)
         elif entry.call is not None:
             work = self._calls.tell_taken(entry, taken_bytes)
@@ -152,11 +174,15 @@ class RunStreams:
         self._run.move(entry.number, place if entry.call else STATELESS)
         self._gate.wake_drain()
 
-    async def until_closed(self, entry: Entry, sending: Awaitable[Outcome]) -> Outcome:
-        """Return the outcome of a call to a judge, or its stream as the agent has closed it."""
+    async def until_closed(
+        self, entry: Entry, sending: Awaitable[Outcome], *, is_tool: bool = False
+    ) -> Outcome:
+        """Return the outcome of a judge or a tool, or its stream as the agent has closed it."""
+        if is_tool:
+            self._to_tools.add(entry.number)
         try:
             async with asyncio.timeout(None) as scope:
-                self._judges[entry.number] = scope
+                self._scopes[entry.number] = scope
                 return await sending
         except TimeoutError:
             stream = self.open.get(entry.number)
@@ -164,7 +190,19 @@ class RunStreams:
                 raise
             return stream.cut()
         finally:
-            del self._judges[entry.number]
+            del self._scopes[entry.number]
+            self._to_tools.discard(entry.number)
+            if is_tool:
+                self.end_try(entry)
+
+    async def with_events(self, entry: Entry, failure: Failure) -> Outcome:
+        """Return a tool's failure with the events before it. Raises Refused for an outage."""
+        stream = self.open.get(entry.number)
+        if not (isinstance(stream, LiveStream) and stream.is_from_tool and stream.reader):
+            return failure
+        if failure.verdict in NOT_THE_SAMPLES:
+            raise await self.go_back(entry)
+        return with_verdict(stream.ending_in(failure), failure.verdict)
 
     async def until_closed_are_recorded(self, entry: Entry) -> None:
         """Let a new call wait for the replies that its agent has closed, which it may build on."""
@@ -198,3 +236,7 @@ class RunStreams:
                 self._count_break(entry, stream)
                 self._run.reject_reply(entry, "it has read another reply than the recorded one")
         raise await self._run.go_back_to_lost_stream()
+
+
+def _key_of(entry: Entry) -> str:
+    return f"{entry.route} {entry.digest}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import re
 from collections.abc import Callable, Iterator
@@ -17,12 +18,22 @@ from quiesce.replay.catch_up import SLACK_S
 from quiesce.replay.event_stream import EventStream
 from quiesce.servers.agent.runs import LoopRun
 from quiesce.servers.http import correction
-from quiesce.storage.journal.journal import Entry
-from quiesce.storage.journal.pieces import CUT, piece_times_s, with_piece_times
+from quiesce.storage.journal.journal import Entry, Failure
+from quiesce.storage.journal.pieces import (
+    CUT,
+    FAILURE,
+    PIECES,
+    piece_times_s,
+    pieces_of,
+    with_piece_times,
+    with_pieces,
+)
 from quiesce.util.reply import Reply
 
 MIN_GAP_S = 0.1  # between two pieces of a saved reply whose events the journal lacks
-# What follows these waits until the reply is judged and recorded.
+# A tool marks no event as its last. Its pieces wait this long, so that the last comes with the end.
+LINGER_S = 0.02
+# What follows these in a model's reply waits until that is judged and recorded.
 _WITHHELD = re.compile(rb'\A\s*(: x-quiesce-|data: ?\[DONE\])|"error": ?[{"]')
 
 
@@ -57,9 +68,13 @@ class PiecewiseReply:
         if isinstance(outcome, Exception):
             self.reader.end(outcome)
             return
-        self.reader.add(outcome.body[self.reader.size :])
+        self.release_rest(outcome)
         if CUT not in outcome.headers:
             self.reader.end()
+
+    def release_rest(self, reply: Reply) -> None:
+        assert self.reader is not None
+        self.reader.add(reply.body[self.reader.size :])
 
     def note_wait(self) -> None:
         self._on_loop(self._on_wait)
@@ -87,6 +102,7 @@ class LiveStream(PiecewiseReply):
     Attributes:
         on_taken: Tells the server how much the agent has taken, or None for all of it.
         on_generated: Called when the server begins to wait for that.
+        is_from_tool: Whether it is a tool's response, whose events mean nothing to quiesce.
         is_taken: Whether `on_taken` has been called.
         sample_id: The server's name for the sample, if another try can continue it.
     """
@@ -96,19 +112,23 @@ class LiveStream(PiecewiseReply):
     is_taken = False
     sample_id = ""
     _is_new_try = False
+    _is_lingering = False
     _enqueued_bytes = 0
     _repeated_bytes = 0  # what this try has yet to send again
     _body: bytearray
 
-    def __init__(self, run: LoopRun, entry: Entry, *, is_handed_over: bool) -> None:
+    def __init__(
+        self, run: LoopRun, entry: Entry, *, is_handed_over: bool, is_from_tool: bool
+    ) -> None:
         super().__init__(run, entry, Reply(httpx.codes.OK, (), b""), bytearray())
         self.began_s: float = run.scheduler.loop.real_time()
+        self.is_from_tool = is_from_tool
         self._is_handed_over = is_handed_over
         self._call = run.clock.call(entry.number)
         self._splitter = sse.EventSplitter()
         self._blank = b""
         self._is_withholding = self._is_generated = self._is_stopped = False
-        self._times_s: list[float] = []
+        self._pieces: list[tuple[float, int]] = []  # the time and the size at each release
 
     @property
     def is_closed(self) -> bool:
@@ -143,12 +163,8 @@ class LiveStream(PiecewiseReply):
         elif not self._body:
             self.sample_id = sample_id
         for event in () if self._is_stopped else self._splitter.feed(piece):
-            if event.endswith(correction.AWAITS_READER):
-                self._is_generated = self._is_withholding = True
-                self.on_generated()
-            if event.endswith(correction.REPLACED):
-                self.sample_id = ""
-            self._is_withholding |= bool(_WITHHELD.search(event)) or sse.is_error(event)
+            if not self.is_from_tool:
+                self._inspect(event)
             if self._repeated_bytes:
                 self._repeated_bytes -= len(event)
             elif not event.strip():  # It may begin a trailer.
@@ -156,15 +172,34 @@ class LiveStream(PiecewiseReply):
             elif not self._is_withholding:
                 self._body += self._blank + event
                 self._blank = b""
-        if len(self._body) > self._enqueued_bytes and (self._is_handed_over or self._is_generated):
-            self._enqueued_bytes = len(self._body)
-            self._head = head
-            self._call.is_read_live = True
-            self._run.scheduler.enqueue_piece(self._entry.number, len(self._body), self.release)
+        has_grown = len(self._body) > self._enqueued_bytes
+        if not self.is_from_tool:
+            if has_grown and (self._is_handed_over or self._is_generated):
+                self._enqueue(head)
+        elif (has_grown or self.reader is None) and not self._is_lingering:
+            self._is_lingering = True
+            loop = self._run.scheduler.loop
+            loop.real_call_at(loop.real_time() + LINGER_S, functools.partial(self._enqueue, head))
         self._on_wait()
 
+    def _inspect(self, event: bytes) -> None:
+        if event.endswith(correction.AWAITS_READER):
+            self._is_generated = self._is_withholding = True
+            self.on_generated()
+        if event.endswith(correction.REPLACED):
+            self.sample_id = ""
+        self._is_withholding |= bool(_WITHHELD.search(event)) or sse.is_error(event)
+
+    def _enqueue(self, head: Reply) -> None:
+        self._is_lingering = False
+        if not self._is_stopped:
+            self._enqueued_bytes = len(self._body)
+            self._head = head
+            self._call.is_read_live = bool(self._body)
+            self._run.scheduler.enqueue_piece(self._entry.number, len(self._body), self.release)
+
     def release(self, size: int) -> None:
-        self._times_s = [*self._times_s[:1], self._call.estimate.worked_s]
+        self._pieces.append((self._call.estimate.worked_s, size))
         super().release(size)
 
     def note_wait(self) -> None:
@@ -193,6 +228,11 @@ class LiveStream(PiecewiseReply):
         body = bytes(self._body[: self.reader.taken_bytes])
         return Reply(self._head.status, (*self._head.headers, CUT), body)
 
+    def ending_in(self, failure: Failure) -> Reply:
+        """Return the events so far as a reply, after which the agent gets this failure."""
+        headers = *self._head.headers, (FAILURE, failure.kind)
+        return Reply(self._head.status, headers, bytes(self._body))
+
     def to_record(self, reply: Reply) -> Reply | None:
         """Return the call's reply with its times, or None if the agent has read another."""
         assert self.reader is not None
@@ -205,14 +245,18 @@ class LiveStream(PiecewiseReply):
             return None
         if is_closed and self._entry.call and _has_unread_text(reply, size):
             return None
-        return with_piece_times(reply, self._times_s[0], self._times_s[-1])
+        if self.is_from_tool:  # Unlike a model's, its pace may be far from even.
+            reply = with_pieces(reply, self._pieces)
+        return with_piece_times(reply, self._pieces[0][0], self._pieces[-1][0])
 
 
 class SavedStream(PiecewiseReply):
     """A reply from the journal, of which the agent has to take what the saved run took."""
 
     def __init__(self, run: LoopRun, entry: Entry, reply: Reply) -> None:
-        super().__init__(run, entry, reply, reply.body)
+        headers = tuple(pair for pair in reply.headers if pair[0] != PIECES)
+        super().__init__(run, entry, Reply(reply.status, headers, reply.body), reply.body)
+        self._saved_pieces = pieces_of(reply)
         self._is_cut = CUT in reply.headers
         self._is_finished = False
 
@@ -222,7 +266,12 @@ class SavedStream(PiecewiseReply):
             scheduler.enqueue_piece(event.number, event.size, self.release, is_saved=True)
 
     def pieces(self) -> Iterator[tuple[float, int]]:
-        """Yield the time and the size of each further piece, at an even pace."""
+        """Yield the time and the size of each further piece, by default at an even pace."""
+        if self._saved_pieces:
+            for at_s, size in self._saved_pieces:
+                if self.reader is None or size > self.reader.size:
+                    yield at_s, size
+            return
         first_s, last_s = piece_times_s(self._head) or (0.0, 0.0)
         sizes = list(itertools.accumulate(map(len, sse.split_events(bytes(self._body)))))
         # A complete reply had its last event only once it was recorded.

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from quiesce.fsm.running.timing import now_s
+from quiesce.models.apis import sse
 from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import blame, ends, recovery, wire, work
@@ -104,6 +105,12 @@ class _Group:
         self.ended_s = now_s()
         self.has_news.set()
 
+    def note_close(self, rollout_id: str, number: str) -> None:
+        """Count what a member has read of a stream as an answer. The app may never end that."""
+        for name, call in self.members[rollout_id].calls.items():
+            if recovery.call_number_in(name) == number:
+                self.note_answer(rollout_id, call)
+
 
 class GroupAnswers:
     """Wraps a stateless tool's app, and gives a call that was cut off its logged answer.
@@ -138,7 +145,9 @@ class GroupAnswers:
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         headers = headers_in(scope) if scope["type"] == "http" else {}
         if scope.get("path") == recovery.ANSWERS_LOGGED:
-            if group := self._by_rollout.get(headers.get(wire.ROLLOUT, "")):
+            if group := self._by_rollout.get(rollout_id := headers.get(wire.ROLLOUT, "")):
+                if number := headers.get(recovery.UNFINISHED):
+                    group.note_close(rollout_id, number)
                 await self._until_logged(group)
             await Response(status_code=204)(scope, receive, send)
             return
@@ -297,6 +306,8 @@ class _Recording:
     def to_store(self) -> Reply | None:
         """Return the response, unless it may be incomplete or report an outage."""
         if self._is_abandoned or len(self._body) > MAX_ANSWER_BYTES:
+            return None
+        if sse.is_stream(dict(self.headers)):  # A repeat would get its events at other times.
             return None
         is_compressed = "content-encoding" in dict(self.headers)
         body, report = work.split_trailer(bytes(self._body))

@@ -413,7 +413,7 @@ class CallSender:
         try:
             async with router.canceller.calling(server):
                 response = await router.transports[server].handle_async_request(request)
-                content, report = await _read(response, call, on_piece)
+                content, report = await _read(response, call, on_piece, is_from_tool=not entry.call)
                 if entry.call is not None and content.endswith(correction.AWAITS_READER):
                     rest = await self._rest_of(entry, server, response.headers[wire.ROW])
                     content, report = work.split_trailer(content + rest)
@@ -592,7 +592,7 @@ def kind_at_policy(request: httpx.Request) -> call_errors.Kind | None:
 
 
 async def _read(
-    response: httpx.Response, call: OpenCall, on_piece: OnPiece | None
+    response: httpx.Response, call: OpenCall, on_piece: OnPiece | None, *, is_from_tool: bool
 ) -> tuple[bytes, str]:
     """Return a response's body, and remove and return its server's report of the work."""
     report = response.headers.pop(work.HEADER, "")
@@ -602,6 +602,8 @@ async def _read(
         else:
             call.mark_head_received()
             pieces = other_hosts.ArrivingBody(response.status_code, response.headers.raw, on_piece)
+            if is_from_tool:
+                pieces.add(b"")  # Its first event may wait for what the agent does next.
             async for piece in response.aiter_bytes():
                 call.mark_received()
                 pieces.add(piece)
