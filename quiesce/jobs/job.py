@@ -291,8 +291,7 @@ class Job:
             code=CodeVersion(code.sources, self._runtime.root),
             rescore=rescoring,
             failed_reward=FailedReward(_finite_or_none("failed_reward", failed_reward)),
-            fast_restore=bool(agent_options.get("fast_restore"))
-            or not agent_options.get("sources", True),
+            fast_restore=bool(agent_options.get("fast_restore")),
             gives_tokens=partial(gives_tokens, model, api_key),
         )
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged

@@ -65,7 +65,6 @@ class AgentOptions(TypedDict, total=False):
 
     mode: Mode
     isolation: Isolation
-    sources: bool
     write_ahead: bool
     record_requests: bool
     fast_restore: bool

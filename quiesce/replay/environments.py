@@ -225,6 +225,7 @@ class Environment:
         self.is_unsaved = True
         what = f"uses a {self.state.holder.kind} whose state is not saved, because {reason}"
         self.run.note_unrecorded(STEP_FILES, what)
+        advise(what, "After a crash its calls are repeated, with the saved replies of the model.")
 
     def run_again(self, reason: str) -> NoReturn:
         """Replace the run with one that makes all calls again, and unwind the caller."""

@@ -10,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import math
 from bisect import bisect_left
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Container
+from typing import Any, Protocol
 
-from quiesce.replay.catch_up import SLACK_S, TOLERANCE_S
-from quiesce.replay.run_clock import MIN_GAP_S, Timer
+from quiesce.replay.catch_up import SLACK_S, TOLERANCE_S, CatchUpClock
+from quiesce.replay.run_clock import MIN_GAP_S, RunClock, Timer
+from quiesce.replay.thread_jobs import ThreadJobs
 from quiesce.replay.work_time import EPSILON_S, Stopwatch
 from quiesce.storage.journal.journal import (
     GIVEN_UP,
@@ -21,15 +23,45 @@ from quiesce.storage.journal.journal import (
     REPLY,
     Entry,
     Event,
+    Journal,
     describe_difference,
 )
-
-if TYPE_CHECKING:
-    from quiesce.replay.scheduler import Scheduler
 
 FIRST_CHECK_S = 0.001
 PACING_CHECK_S = 0.05  # The run may come to rest meanwhile, which nothing announces.
 PATIENCE_S = 0.1  # for a thread that has been woken, but has yet to run
+
+
+class _Run(Protocol):
+    """What a replay needs from its run's `Scheduler`."""
+
+    loop: Any
+    journal: Journal
+    clock: RunClock
+    catch_up: CatchUpClock
+    jobs: ThreadJobs
+    may_send: asyncio.Event
+    has_loop_ended: bool
+    on_stall: Callable[[str], object]
+
+    @property
+    def is_at_rest(self) -> bool: ...
+    @property
+    def is_working(self) -> bool: ...
+    @property
+    def is_concurrent(self) -> bool: ...
+    @property
+    def has_peers(self) -> bool: ...
+    @property
+    def awaits_abandoned_call(self) -> bool: ...
+    def wait_s(self, at_s: float) -> float: ...
+    def has_pending(self, event: Event) -> bool: ...
+    def deliver_saved(self, key: tuple[str, int]) -> None: ...
+    def deliver_unsaved(self, saved: Container[tuple[str, int]]) -> int: ...
+    def pass_events(self, count: int) -> None: ...
+    def mark_active(self) -> None: ...
+    def diverge(self, detail: str) -> None: ...
+    def finish_replay(self) -> None: ...
 
 
 class Replay:
@@ -41,7 +73,7 @@ class Replay:
 
     is_pacing = False
 
-    def __init__(self, run: Scheduler) -> None:
+    def __init__(self, run: _Run) -> None:
         self._run = run
         self._journal = journal = run.journal
         self._clock = run.clock

@@ -152,7 +152,7 @@ class Scheduler(RunState):
         self.clock: RunClock = loop.run_clock(journal.beginning, holds or HoldTimes(loop))
         self._numbers = itertools.count(1)
         self._step_calls: dict[str, int] = {}  # by name
-        self.had_step_connection = self.has_noted(STEP_CONNECTION)
+        self.has_unchecked_session = self.has_noted(STEP_CONNECTION)  # of an earlier run's steps
         self.connected_steps: dict[str, None] = {}  # those that have used a connection and returned
         self.unconfirmed_sessions: set[str] = set()  # an earlier run's, until known to exist
         self._random: dict[str, Randomness] = {}  # by thread

@@ -26,6 +26,7 @@ from attrs import define, field
 from quiesce.participants.local import sharing
 from quiesce.participants.local.fingerprints import Given
 from quiesce.replay import call_inputs, step_values
+from quiesce.replay.advice import advise
 from quiesce.replay.alarms import ending_step_alarm
 from quiesce.replay.blocking import call_blocking
 from quiesce.replay.callers import run_of_thread, unrecorded_step
@@ -62,6 +63,11 @@ INTERRUPTED = Unrecorded(
     CONNECTION, "has a step with a connection, whose session cannot be checked"
 )
 EXPIRED = Unrecorded(CONNECTION, "has a step with a connection, which has failed after a crash")
+CHANGES_ADVICE = (
+    "After a crash its steps run again, and it cannot be forked after this one. To avoid that, "
+    "return the new values from the step, or use `checkpointed`. Keep counters, caches and large "
+    "data in globals."
+)
 
 
 class StepFailed(Exception):
@@ -352,7 +358,9 @@ class StepCall:
                 self.note_change("arguments, object or closure change during it, or are returned")
 
     def note_change(self, what: str) -> None:
-        self.run.note_unrecorded(*step_change(self.name, what))
+        action = step_change(self.name, what)
+        self.run.note_unrecorded(*action)
+        advise(action.what, CHANGES_ADVICE)
 
     # -- connections ------------------------------------------------------------------------------
 
@@ -390,8 +398,8 @@ class StepCall:
             return
         marks = run.step_marks
         # The error of a session that has expired can look like any other result.
-        may_have_expired = run.had_step_connection and run.has_skipped_step and not self._key
-        is_unsafe = (self._is_unsafe or may_have_expired) and not self.is_repeatable
+        may_have_expired = run.has_unchecked_session and run.has_skipped_step and not self._key
+        is_unsafe = may_have_expired or (self._is_unsafe and not self.is_repeatable)
         if self._shared_flags is not None and os.getpid() != run.pid:
             self._shared_flags[0] = self.has_connected = True
             if is_unsafe:
@@ -410,6 +418,8 @@ class StepCall:
     def _check_session(self, *, has_failed: bool) -> None:
         """Run again if this may be the first call to a session that expired in the downtime."""
         run = self.run
+        if self.has_connected and self._key and not has_failed:
+            run.has_unchecked_session = False
         if not self.has_connected or run.over or self.name in run.connected_steps:
             return
         if run.has_skipped_step and has_failed and run.on_rerun is not None:

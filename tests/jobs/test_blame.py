@@ -407,11 +407,12 @@ async def test_a_job_that_a_slow_model_has_stopped_continues_with_a_fast_one(
     assert [(it.reward, it.row["resampled"]) for [it] in groups] == [(1, 1)] * 8
 
 
+@pytest.mark.parametrize("limit", ["wait", "wait_for"])
 async def test_the_repair_of_a_grader_is_no_second_chance_for_a_late_reply(
-    tmp_path, model, monkeypatch
+    tmp_path, model, monkeypatch, limit
 ):
     monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
-    tasks = tasks_for(model, 8, limit="wait_for", repair=str(tmp_path / "repair"))
+    tasks = tasks_for(model, 8, limit=limit, repair=str(tmp_path / "repair"))
     options = {"agent": scores_late_reply, "model": model.url, "on_error": "return"}
     model.holds = lambda prompt, _: prompt != PROBE
     with pytest.raises(SetupError, match="FileNotFoundError"):

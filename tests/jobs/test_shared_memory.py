@@ -87,7 +87,7 @@ async def test_finished_members_are_replayed_after_each_restore(
         groups = await job.play(1, tasks)
     assert rewards(groups) == [[total(way)] * SIZE for way in WAYS]
     assert {rollout.turns for group in groups for rollout in group} == {3}
-    assert not model.repeated
+    assert model.repeated <= {("judge", 0)}  # Another member may now be the last to arrive.
     assert len((tmp_path / "steps").read_text().splitlines()) == SIZE * len(ASYNC_WAYS)
 
 

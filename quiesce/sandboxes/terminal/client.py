@@ -97,7 +97,8 @@ class TerminalConnection:
         self._http, self._task, self._lock = http, task, asyncio.Lock()
         self._position, self._after = 0, ""
         # Unlike `loop.time()`, the clock of a run's timers always leaves out pauses.
-        self._now_s = (current_run() or asyncio.get_running_loop()).time
+        run = current_run()
+        self._now_s = run.clock.read_s if run else asyncio.get_running_loop().time
         self._idle_since_s = self._now_s()
         self._limit: asyncio.Timeout | None = None
         self._left_s: float | None = None

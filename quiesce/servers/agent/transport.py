@@ -184,13 +184,6 @@ class _RunFinished(Exception):
     """Tells a task that serves other runs to repeat its call outside its own run."""
 
 
-def _may_serve_others(subtask: Subtask, *, samples: bool) -> bool:
-    """Return whether a call is worth repeating once its run has ended."""
-    worker = subtask.worker
-    # A first call to the model is rather one that has lost a race.
-    return worker is not None and bool(worker.call_ended_at or not samples)
-
-
 class JournalTransport(httpx.AsyncBaseTransport):
     """The transport of one run, which answers calls from the journal or else sends them."""
 
@@ -221,9 +214,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """Cancel the calls in flight as the agent returns, and note which of them others need."""
         self._run.scheduler.has_loop_ended = True
         self._shared_calls = tuple(
-            number
-            for number, subtask in self._calls_of_tasks.items()
-            if _may_serve_others(subtask, samples=self._run.journal.entry(number).call is not None)
+            number for number, subtask in self._calls_of_tasks.items() if subtask.worker
         )
         self.calls.close()
 
@@ -291,8 +282,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
         scheduler = self._run.scheduler
         if self.turn_limit and self.turn_limit.is_ignored and self._run.over:
             await self.turn_limit.stop_caller()
-        is_shared = JOB.get() is not None and not scheduler.over
-        is_shared = is_shared and _may_serve_others(JOB.get().subtask, samples=True)
+        worker = None if JOB.get() is None or scheduler.over else JOB.get().subtask.worker
+        # A thread's first call is rather one that has lost a race.
+        is_shared = worker is not None and worker.call_ended_at > 0
         try:
             return await self._handle(request)
         except (httpx.TransportError, Refused) as error:

@@ -285,9 +285,8 @@ async def test_the_limit_of_as_completed_leaves_out_a_peers_delay(tmp_path, limi
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> None:
         if task["waits"]:
             await next(asyncio.as_completed([answered.wait()], timeout=limit_s))
-        else:
-            await http.post(MODEL, json={"messages": []})
-            answered.set()
+        await http.post(MODEL, json={"messages": []})
+        answered.set()
 
     job = job_with(tmp_path, loop)
     job.sink.open.clear()

@@ -114,12 +114,6 @@ CHANGES: list[tuple[dict[str, Any], str, int | None, int | None]] = [
     ({"think": other_key_order}, f"another body for {CHAT}, in key order, spacing or nulls", 1, 0),
     ({"act": swapped}, "", None, None),
     ({"act": other_route}, "another call: POST tools/look in place of POST tools/add", 1, 1),
-    (
-        {"act": one_more},
-        "an extra call: POST tools/look, while the saved run waited for a reply",
-        1,
-        1,
-    ),
     ({"act": in_sequence}, "", None, None),
     ({"rest": no_sleep}, "", None, None),
     ({"rest": no_note}, f"a missing call: step {loops.__name__}.note", 1, 1),
@@ -143,6 +137,11 @@ async def test_the_verdict_matches_a_real_restore(
     if not verdict:
         reply = await loops.restored(changed(**change), folder, reports, go_back=True)
         assert reply.replayed == verdict.kept_turns
+
+
+async def test_an_extra_call_beside_the_saved_ones_is_a_difference(snapshot: Snapshot) -> None:
+    verdict = await replay(snapshot[1], changed(act=one_more))
+    assert verdict.cause == "an extra call: POST tools/look, while the saved run waited for a reply"
 
 
 async def test_the_verdict_shows_both_requests_and_the_source_location(snapshot: Snapshot) -> None:

@@ -92,7 +92,8 @@ async def test_a_reply_waits_for_the_copy_and_a_save_does_not(root):
 
     sandbox = DictSandbox()
     sandbox.hook = slow
-    async with ProgramServerHarness(root, sandbox, config=Config(drain="calls")) as world:
+    config = Config(drain="calls", straggler="abort")  # Otherwise it waits until its deadline.
+    async with ProgramServerHarness(root, sandbox, config=config) as world:
         finished = world.run()
         await copying.wait()
         await world.model.until(3)
