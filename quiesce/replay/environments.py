@@ -23,6 +23,7 @@ from quiesce.participants.local.pickles import Holder
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.sessions import Declaration
 from quiesce.participants.local.states import Export, StateExporter, Untrusted
+from quiesce.replay.advice import advise
 from quiesce.replay.file_changes import Change, FileHistory, Listing
 from quiesce.replay.step_values import Ending
 from quiesce.storage.journal import binary_deltas

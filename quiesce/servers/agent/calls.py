@@ -469,6 +469,12 @@ class OutgoingCalls(CallSender):
 
     def close(self) -> None:
         """Cancel all calls in flight, because the run is over."""
+        journal = self._run.journal
+        for number, call in () if self._run.over else self._clock.calls.items():
+            entry = journal.entry(number)
+            if entry.outcome is None and not self.is_unresolved(entry):  # It has come too late.
+                self.note_times(entry, call.began_s, self._clock.peek_s())
+                journal.abandon(entry)
         for number in list(self._judged):
             self._judge_cancellation(self._run.journal.entry(number))
         for task in self._tasks.values():
