@@ -61,6 +61,7 @@ from quiesce.util.reply import Reply
 
 _UNFINISHED: weakref.WeakSet[Scheduler] = weakref.WeakSet()
 MAIN = "main"
+MIN_LIMIT_S = 1.0  # A shorter limit is rather a poll, and not worth a line in the log.
 Outcome = Reply | Failure | BaseException
 
 
@@ -472,10 +473,18 @@ class Scheduler(RunState):
 
     def fire_timer(self, timer: Timer) -> None:
         if not self._is_frozen:
-            if self.replay is None and not self.over and self.journal.ends_with_piece:
-                self._record(TIME, 0)  # This keeps the pieces on either side apart.
+            if self.replay is None and not self.over:
+                self._note_timer(timer)
             timer.fire()
             self.mark_active()
+
+    def _note_timer(self, timer: Timer) -> None:
+        """Record a timer's time if it separates two pieces, or if a call has missed that limit."""
+        is_missed = bool(self._replies) and timer.is_time_limit and timer.delay_s >= MIN_LIMIT_S
+        if is_missed or self.journal.ends_with_piece:
+            self._record(TIME, 0)
+        if is_missed:
+            self.transport.calls.log_soon()  # A crash must not undo a timeout.
 
     # -- events ----------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from quiesce.servers.runs.saved import journal_line
 from quiesce.servers.runs.slow_restores import slow_reason
 from quiesce.storage.disk.appender import GroupCommit
 from quiesce.storage.journal.blobs import Blobs
-from quiesce.storage.journal.journal import GIVEN_UP, STEP, Record
+from quiesce.storage.journal.journal import STEP, TIME, Record
 from quiesce.storage.parts.shared_log import id_of
 from quiesce.util.batching import batches_of_size
 
@@ -66,15 +66,19 @@ def adds_only_model_call(before: Record, now: Record) -> bool:
         len(now.entries) == len(before.entries) + 1
         and now.entries[-1].call is not None
         and now.entries[:-1] == before.entries
-        and all(event.kind != GIVEN_UP for event in now.events[len(before.events) :])
+        and all(event.kind != TIME for event in now.events[len(before.events) :])
         and now.unrecorded == before.unrecorded
         and now.handovers == before.handovers
         and now.suspects == before.suspects
     )
 
 
-def _ended_steps(record: Record) -> int:
-    return sum(entry.server == STEP and entry.outcome is not None for entry in record.entries)
+def _own_endings(record: Record) -> int:
+    """Return how many steps have ended, and how many calls the run has given up."""
+    return sum(
+        entry.abandoned + (entry.server == STEP and entry.outcome is not None)
+        for entry in record.entries
+    )
 
 
 def _blob_lines(run: ServerRun, blobs: Blobs, digests: Sequence[str]) -> Iterator[bytes]:
@@ -114,12 +118,14 @@ class JournalLog:
         return logged is not None and adds_only_model_call(logged, run.record())
 
     def lacks_own_work(self, run: ServerRun) -> bool:
-        """Return whether the log lacks a step's outcome, or that the run has given up a call."""
+        """Return whether the log lacks a step's outcome, or that a call has come too late."""
         logged = self._record_of(run)
         record = run.record()
         events = record.events[len(logged.events) if logged else 0 :]
-        has_new_step = _ended_steps(record) > (_ended_steps(logged) if logged else 0)
-        return has_new_step or any(event.kind == GIVEN_UP for event in events)
+        has_missed_limit = any(
+            event.kind == TIME and event.issued == len(record.entries) for event in events
+        )
+        return has_missed_limit or _own_endings(record) > (_own_endings(logged) if logged else 0)
 
     def _record_of(self, run: ServerRun) -> Record | None:
         return self._logged[run].record if run in self._logged else None
