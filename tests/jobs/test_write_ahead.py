@@ -610,13 +610,16 @@ async def test_a_threads_timer_fires_after_a_crash_as_it_did_before(after_slow_r
     assert (rollout.reward, rollout.doubtful) == (limit_s == 2, False)
 
 
-async def test_a_crash_during_a_slow_grader_does_not_undo_a_timeout(model, tmp_path, monkeypatch):
+@pytest.mark.parametrize("limit", ["wait", "wait_for"])
+async def test_a_crash_during_a_slow_grader_does_not_undo_a_timeout(
+    model, tmp_path, monkeypatch, limit
+):
     def has_logged_event():
         return any(one.journal.events for one in read(tmp_path / "run"))
 
     monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
     tasks = [
-        {"name": "late", "limit": "wait_for", "repair": str(tmp_path / "go"), "grades_slowly": True}
+        {"name": "late", "limit": limit, "repair": str(tmp_path / "go"), "grades_slowly": True}
     ]
     given = {"agent": timed_agents.scores_late_reply, "group_size": 1}
     job = job_in(tmp_path / "run", model, **given)
