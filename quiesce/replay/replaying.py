@@ -188,8 +188,11 @@ class Replay:
         """Return for how long the saved run has waited for a call."""
         if len(entry.times_ms) == 2:
             return (entry.times_ms[1] - entry.times_ms[0]) / 1e3
-        end = self._ends.get(entry.number) or self._before_call(self._journal.size + 1)
-        return self._time_of(end) - self._time_of(self._before_call(entry.number))
+        began_s = self._time_of(self._before_call(entry.number))
+        if end := self._ends.get(entry.number):
+            return self._time_of(end) - began_s
+        # It has outlasted the last event, which may be a limit that it has missed.
+        return self._time_of(self._before_call(self._journal.size + 1)) - began_s + 2 * MIN_GAP_S
 
     def _skip_to(self, at_s: float) -> None:
         """Move to a logged time, which a call that the run has made early does not have to wait."""
