@@ -231,7 +231,7 @@ class RunClock(WorkClock):
         if number not in self.calls or not self._watch.is_running:
             return True
         end_s = self.calls[number].at_s
-        if not self._is_first(number) or self._is_delivering or self._calls_behind(end_s):
+        if not self._is_first(number) or self._is_delivering or self._calls_behind(number):
             return False
         return end_s <= self.next_deadline_s() + EPSILON_S
 
@@ -240,14 +240,15 @@ class RunClock(WorkClock):
         end_s = self.calls[number].at_s
         return all(call.at_s >= end_s for call in self.calls.values() if call.is_finished)
 
-    def _calls_behind(self, end_s: float) -> list[OpenCall]:
-        """Return the calls that are saved or may be delayed, and that end before this time."""
+    def _calls_behind(self, number: int) -> list[OpenCall]:
+        """Return the calls that are saved or may be delayed, and that end before this one."""
+        own = self.calls[number]
         return [
             call
             for call in self.calls.values()
             if not call.is_finished
-            if call.saved_until_s < end_s - EPSILON_S
-            or (call.has_reports and call.confirmed_s < end_s - MAX_LEAD_S)
+            if call.saved_until_s < min(own.at_s, own.saved_until_s) - EPSILON_S
+            or (call.has_reports and call.confirmed_s < own.at_s - MAX_LEAD_S)
         ]
 
     async def until_due(self, number: int) -> None:
@@ -255,7 +256,7 @@ class RunClock(WorkClock):
         while not self.is_due(number):
             self._early_replies[number] = self._loop.create_future()
             self._on_change()
-            for call in self._calls_behind(self.calls[number].at_s):
+            for call in self._calls_behind(number):
                 call.confirm()
             try:
                 await asyncio.wait([self._early_replies[number]], timeout=POLL_S)
