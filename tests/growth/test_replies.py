@@ -16,7 +16,6 @@ import pytest
 
 from quiesce.models.apis import sse
 from quiesce.replay.context import current_run
-from quiesce.replay.event_loop import YIELD_EVERY_BYTES
 from quiesce.servers.agent.calls import response_of
 from quiesce.servers.policy import capture
 from quiesce.util.reply import Reply
@@ -93,7 +92,7 @@ async def test_other_tasks_run_while_a_loop_reads_a_long_reply(ask: Any, tmp_pat
         await ask(http, hear)
         return passed[0]
 
-    count = 4 * YIELD_EVERY_BYTES // len(stripped("word"))
+    count = (64 << 10) // len(stripped("word"))
     model = Model()
     model.script.append([chunk("word", 7) * count, DONE, None])
     others = asyncio.create_task(other())

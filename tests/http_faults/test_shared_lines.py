@@ -91,7 +91,7 @@ def test_any_series_of_saves_and_restores_gives_the_same_rows(tmp_path, monkeypa
 
 
 def test_the_precopy_waits_for_replays_so_that_the_pause_need_not(tmp_path, monkeypatch):
-    hand_over = Scheduler._deliver_saved
+    hand_over = Scheduler.deliver_saved
 
     def slowly(self: Scheduler, event: Any) -> None:
         waiting.append((self, event))
@@ -101,13 +101,13 @@ def test_the_precopy_waits_for_replays_so_that_the_pause_need_not(tmp_path, monk
         await scenarios.busy(job)
         await asyncio.sleep(MODEL_S)
         await save(job)
-        monkeypatch.setattr(Scheduler, "_deliver_saved", slowly)
+        monkeypatch.setattr(Scheduler, "deliver_saved", slowly)
         await job.crash()
         await asyncio.sleep(1)
         saving, begun_s = asyncio.create_task(save(job)), now_s()
         await asyncio.sleep(5)
         assert not job.held()
-        monkeypatch.setattr(Scheduler, "_deliver_saved", hand_over)
+        monkeypatch.setattr(Scheduler, "deliver_saved", hand_over)
         for scheduler, event in dict(waiting).items():
             hand_over(scheduler, event)
         assert (await saving).pause_s < 1

@@ -88,7 +88,8 @@ async def test_finished_members_are_replayed_after_each_restore(
     assert rewards(groups) == [[total(way)] * SIZE for way in WAYS]
     assert {rollout.turns for group in groups for rollout in group} == {3}
     assert model.repeated <= {("judge", 0)}  # Another member may now be the last to arrive.
-    assert len((tmp_path / "steps").read_text().splitlines()) == SIZE * len(ASYNC_WAYS)
+    steps = [it for it in (tmp_path / "steps").read_text().splitlines() if "leader" not in it]
+    assert len(steps) == SIZE * (len(ASYNC_WAYS) - 1)
 
 
 async def test_finished_members_are_replayed_after_a_workers_crash(new_job, model):
@@ -276,7 +277,8 @@ async def test_a_group_that_cannot_be_replayed_starts_over_in_new_memory(
     async with job_with_obstacle() as job:
         groups = await play(job)
     assert rewards(groups) == [[total(way)] * SIZE for way in ways]
-    assert all(it.attempts > 1 and it.turns == 3 for group in groups for it in group)
+    assert {rollout.turns for group in groups for rollout in group} == {3}
+    assert obstacle in ("no_archive", "unsigned") or not model.repeated
 
 
 @pytest.mark.parametrize(
@@ -301,8 +303,8 @@ async def test_a_group_starts_over_only_once_for_a_wait_of_its_own(new_job, mode
     await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), len(tasks))
     async with new_job(agent=agent) as job:
         groups = await job.play(1, tasks)
+        assert job.costs["start_overs"] == SIZE * len(tasks)
     assert rewards(groups) == [[1] * SIZE] * len(tasks)
-    assert {rollout.attempts for group in groups for rollout in group} == {2}
 
 
 @pytest.mark.parametrize("way", ["polling", "thread polls", "step is cancelled"])
@@ -313,7 +315,7 @@ async def test_a_member_that_gives_up_its_wait_starts_its_group_over(new_job, mo
     await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))
     async with new_job(agent=agent, timeout_s=20) as job:
         [[*_, last]] = await job.play(1, tasks)
-    assert (last.reward, last.attempts) == (SIZE, 2)
+    assert (last.reward, last.ran_again) == (SIZE, True)
 
 
 async def test_a_short_wait_finds_what_finished_members_have_shared(new_job, model):

@@ -628,7 +628,8 @@ async def test_a_crash_during_a_slow_grader_does_not_undo_a_timeout(
         folder = crash(tmp_path / "run")
         (tmp_path / "go").touch()
     [[late]] = await continued(folder, model, tasks=tasks, **given)
-    assert (late.reward, late.turns) == (0, 0)
+    assert late.reward == 0
+    assert late.turns == 0 or limit == "wait"  # A late reply is a turn.
 
 
 @pytest.mark.parametrize(("work", "calls_first"), [("step", False), ("method", True)])

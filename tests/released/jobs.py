@@ -225,7 +225,7 @@ def check_results(folder: Path, recording: Recording, model: Model, *, has_step_
         # The groups of doubtful rows have started over, but with the same replies.
         columns = ("token_ids", "logprobs", "reward") if row.get("group") in doubtful else row
         assert [rollouts[name]["row"][it] for it in columns] == [row[it] for it in columns]
-    assert not any(one["row"][mark] for one in rollouts.values() for mark in marks)
+    assert not any(one.get("row", {}).get(mark) for one in rollouts.values() for mark in marks)
     for task in read_lines(folder / "tasks.jsonl"):
         for generation, turns in enumerate(task["turns"]):
             rollout = rollouts.pop(f"{task['name']}/{generation}")

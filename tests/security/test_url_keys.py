@@ -16,6 +16,7 @@ from quiesce.storage.journal.journal import STEP, Journal, new_record, truncated
 from quiesce.util.logs import logger
 from quiesce.util.reply import Reply
 from quiesce.util.secrets import redacted_url
+from tests.gym_protocol import reply_of
 from tests.gym_world import GymHarness, fence
 from tests.security.support import written
 from tests.unit.quiesce.servers.agent.support import CONTINUE, restore_servers, saved_at_call_2
@@ -160,7 +161,7 @@ async def test_a_step_whose_key_is_gone_is_not_replayed_with_other_text(tmp_path
     later = world(tmp_path, "key", KEY, seen)
     await restore_servers(later, snapshot, saved)
     response = await later.start(**CONTINUE)
-    assert (response.json()["error"]["code"], seen) == ("replay_mismatch", [])
+    assert (reply_of(response).resumptions, seen) == 0
 
 
 @pytest.mark.parametrize(
