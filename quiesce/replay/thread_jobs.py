@@ -232,6 +232,7 @@ class ThreadJobs:
             without_stop_iteration, copy_context().run, run_as_job, job, work
         )
         result = Context().run(submit, in_run_context)
+        job.done = result.done()  # Its caller may then go on before the callback has run.
         result.add_done_callback(functools.partial(self._end, job), context=Context())
         return result
 

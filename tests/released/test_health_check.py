@@ -1,4 +1,4 @@
-"""A thread that samples from the model as a health check fails no rollout, as under 0.2.0."""
+"""A thread that samples from the model in a step, as a health check, fails no rollout."""
 
 from __future__ import annotations
 

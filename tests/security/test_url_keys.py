@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import httpx
+import httpxfrom urllib.parse import quote_plus
+
 import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse
@@ -16,7 +17,6 @@ from quiesce.storage.journal.journal import STEP, Journal, new_record, truncated
 from quiesce.util.logs import logger
 from quiesce.util.reply import Reply
 from quiesce.util.secrets import redacted_url
-from tests.gym_protocol import reply_of
 from tests.gym_world import GymHarness, fence
 from tests.security.support import written
 from tests.unit.quiesce.servers.agent.support import CONTINUE, restore_servers, saved_at_call_2
@@ -160,8 +160,8 @@ async def test_a_step_whose_key_is_gone_is_not_replayed_with_other_text(tmp_path
     seen = []
     later = world(tmp_path, "key", KEY, seen)
     await restore_servers(later, snapshot, saved)
-    response = await later.start(**CONTINUE)
-    assert (reply_of(response).resumptions, seen) == 0
+    assert "ran_again" in (await later.run(**CONTINUE)).resumptions
+    assert [error for *_, error in seen] == [f"Cannot reach http://search?k={quote_plus(KEY)}"] * 2
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """A program for 0.2.0 whose agent's module has a thread that samples from the model all the time.
 
+It has taken the upgrade step, and does that in a step.
 It writes the rewards that the agent gets in plain Python, and those that it gets in a job.
 """
 
@@ -23,10 +24,15 @@ def body_of(text):
     return {"model": "policy", "messages": [{"role": "user", "content": text}]}
 
 
+@quiesce.step
+def ping(client):
+    return client.post(f"{MODEL}/chat/completions", json=body_of("ping")).is_success
+
+
 def check_health():
     with httpx.Client(timeout=None) as client:
         while True:
-            checks.append(client.post(f"{MODEL}/chat/completions", json=body_of("ping")).is_success)
+            checks.append(ping(client))
             time.sleep(0.1)
 
 
