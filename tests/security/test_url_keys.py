@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import httpxfrom urllib.parse import quote_plus
+from urllib.parse import quote_plus
 
+import httpx
 import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse
