@@ -366,7 +366,7 @@ class Scheduler(RunState):
         record = self.journal.record()
         first_run = min((it.attempt_index for it in record.entries if it.outcome), default=0)
         later = (it for it in record.entries if it.attempt_index > first_run)
-        others = tuple(entry for entry in later if entry.route not in sessions)
+        others = tuple(entry for entry in later if sessions.isdisjoint((entry.server, entry.route)))
         return has_tool_results(evolve(record, entries=others))
 
     @property

@@ -78,12 +78,13 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
         failures += [*_tokens(sample, job), *_errors(sample, job)]
     failures += sessions.check(job, lost)
     names = sorted(sample.name for sample in job.record.final())
+    has_failures = any(sample.result is None for sample in received)  # They hide their paths.
     if len(set(names)) < len(names):
         failures.append(("samples are repeated", names))
     elif job.took_s is not None and names != sorted(expected):
         failures.append(("samples are missing", names))
     # A rollout that takes another path also sends other requests, and takes another time.
-    elif job.took_s is not None and not wrong:
+    elif job.took_s is not None and not (wrong or (may_miss_limit and has_failures)):
         failures += [
             *_requests(job, plain, lost),
             *_losses(job, plain, lost),
