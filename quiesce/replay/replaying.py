@@ -300,7 +300,9 @@ class Replay:
         if self._run.is_at_rest:
             wait_s = min(wait_s, self._run.wait_s(shown_s))
         if not self._paces(wait_s):
-            self._run.catch_up.skip_to(shown_s)
+            # anyio sets its timer again if rounding has left the clock short of the deadline.
+            catch_up = self._run.catch_up
+            catch_up.skip_to(max(shown_s, catch_up.now_s()) + EPSILON_S)
             self._skip_to(at_s)
             self._clock.release_next_timer()
 

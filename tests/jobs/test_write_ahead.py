@@ -615,7 +615,7 @@ async def test_a_crash_during_a_slow_grader_does_not_undo_a_timeout(
     model, tmp_path, monkeypatch, limit
 ):
     def has_logged_event():
-        return any(one.journal.events for one in read(tmp_path / "run"))
+        return any(event.issued for one in read(tmp_path / "run") for event in one.journal.events)
 
     monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
     tasks = [

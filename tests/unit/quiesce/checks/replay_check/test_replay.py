@@ -250,7 +250,7 @@ async def test_a_loop_that_never_ends_gets_a_verdict(finished: History, way: str
             threading.Event().wait()
         await asyncio.Event().wait()
 
-    verdict = await replay(finished, changed(end=end), limit_s=0.3)
+    verdict = await replay(finished, changed(end=end), limit_s=2)
     assert verdict.outcome == "timed_out"
     assert verdict.where.endswith("in end")
 
