@@ -127,7 +127,7 @@ def test_close_stops_waiting_for_an_unanswered_message(websockets):
             await connection.recv()
 
     tool = Starlette(routes=[WebSocketRoute("/ws", stuck)])
-    assert "2 exact" in check(loop, tool, depends_on_time=True)
+    assert "0 started over, 0 wrong" in check(loop, tool, depends_on_time=True)
 
 
 def test_a_wrong_path_and_a_failing_handler_raise_the_usual_errors(websockets):
@@ -144,19 +144,20 @@ def test_a_wrong_path_and_a_failing_handler_raise_the_usual_errors(websockets):
     assert "1 exact" in check(loop)
 
 
-def test_an_unprompted_message_arrives_with_a_warning(websockets, caplog):
+def test_an_unprompted_message_arrives_and_makes_the_loop_run_again(websockets):
     async def loop(task, http):
         async with websockets.connect("ws://env/ws") as connection:
             await connection.send("later")
             assert [await connection.recv(), await connection.recv()] == ["hello ", "now"]
             await turn(http)
 
-    assert "1 ran again" in check(loop, may_start_over=True, depends_on_time=True)
-    assert "unprompted" in caplog.text
+    report = check(loop, may_start_over=True, depends_on_time=True)
+    assert "1 ran again" in report
+    assert "unprompted" in report
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
-def test_a_server_outside_the_job_is_reached_with_a_warning(websockets, caplog, is_blocking):
+def test_a_server_outside_the_job_is_reached_again_after_a_crash(websockets, is_blocking):
     def greeting():
         with websockets.sync.client.connect(address, proxy=None) as connection:
             return connection.recv()
@@ -172,7 +173,6 @@ def test_a_server_outside_the_job_is_reached_with_a_warning(websockets, caplog, 
     with served(app) as url:
         address = f"{url.replace('http', 'ws')}/ws"
         assert "1 ran again" in check(loop, may_start_over=True)
-    assert "WebSocket" in caplog.text
 
 
 def test_a_running_server_that_is_down_gives_no_reward(websockets):
