@@ -716,7 +716,8 @@ class JobController(RlController):
         if before is None:
             return
         # A group that gets stuck with its replies, too, may get further without them.
-        is_of_group = reason == wire.SPLIT_GROUP or reason == wire.STUCK != before.reason
+        is_newly_stuck = reason == wire.STUCK and before.reason != wire.STUCK
+        is_of_group = is_newly_stuck or reason == wire.SPLIT_GROUP
         may_retry = is_of_group and before.start_overs < self.max_start_overs
         if self._journals is not None and (may_retry or reason == wire.UNLOGGED_CHANGE):
             is_blamed = counted and is_of_group  # Its own code may be the cause.
