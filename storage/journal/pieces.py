@@ -15,6 +15,9 @@ PIECE_TIMES = "x-quiesce-piece-times"
 CUT = "x-quiesce-cut", "yes"  # on one that ends where its agent has closed it
 # On a tool's response: the time and the size so far of each piece, as "ms:bytes ms:bytes".
 PIECES = "x-quiesce-pieces"
+# On a session's response whose app was told of a close, and on the request that repeats it: how
+# many events with data preceded the close, and how long after the last it came, as "events:ms".
+CLOSED = "x-quiesce-closed"
 FAILURE = "x-quiesce-failure"  # on one that ends in an error, such as a read timeout: its kind
 
 

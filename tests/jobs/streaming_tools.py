@@ -1,4 +1,4 @@
-"""A stateless tool that sends server-sent events, and agents that read them."""
+"""Tools that send server-sent events, and agents that read them."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import httpx
 from starlette.applications import Starlette
-from starlette.responses import StreamingResponse
+from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
 
 GAP_S = 0.25
@@ -91,3 +91,73 @@ async def reads_log(task):
                             await say(f"{folder.name}/{member}: {heard[-1]}")
         await say(f"{folder.name}/{member}", " ".join(heard))
     return {"reward": 1.0, "heard": " ".join(heard)}
+
+
+TICKS = {}  # by session
+
+
+async def _tick(request):
+    """Count up to "last", and then end, raise or stay silent."""
+    order = await request.json()
+    session = request.headers.get("x-quiesce-rollout", order["name"])
+    state = TICKS.setdefault(session, {"calls": 0, "ticks": 0, "is_open": True})
+    state["calls"] += 1
+
+    async def events():
+        try:
+            while state["ticks"] < order["last"]:
+                await asyncio.sleep(GAP_S)
+                state["ticks"] += 1
+                yield f"data: {state['ticks']}\n\n"
+            await asyncio.sleep(GAP_S)
+            if order["then"] == "raise":
+                raise ValueError("The tool has a bug.")
+            if order["then"] == "wait":
+                await asyncio.Event().wait()
+        finally:
+            state["is_open"] = False
+
+    return StreamingResponse(events(), media_type="text/event-stream")
+
+
+async def _state(request):
+    state = TICKS[request.headers.get("x-quiesce-rollout", request.query_params["name"])]
+    while state["is_open"]:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    return JSONResponse(state)
+
+
+ticker = Starlette(routes=[Route("/tick", _tick, methods=["POST"]), Route("/state", _state)])
+
+
+async def reads_ticks(task):
+    """Read ticks between two turns, until the tick "until", the end or an error."""
+    name = task["name"]
+    url = task.get("url", "http://tool")
+    heard = []
+    async with httpx.AsyncClient(timeout=None, verify=False) as http:
+
+        async def say(*texts):
+            body = {"messages": [{"role": "user", "content": text} for text in texts]}
+            await http.post(f"{os.environ['MODEL_URL']}/v1/chat/completions", json=body)
+
+        await say(name)
+        order = {key: task[key] for key in ("name", "last", "then")}
+        try:
+            async with http.stream(
+                "POST", f"{url}/tick", json=order, timeout=task.get("read_s")
+            ) as response:
+                lines = response.aiter_lines()
+                while task.get("until") not in heard:
+                    line = await asyncio.wait_for(anext(lines, None), task.get("idle_s"))
+                    if line is None:
+                        break
+                    if line:
+                        heard.append(int(line.removeprefix("data: ")))
+                        if "folder" in task:
+                            (Path(task["folder"]) / f"heard-{name}-{heard[-1]}").touch()
+        except (TimeoutError, httpx.TransportError) as error:
+            heard.append(type(error).__name__)
+        await say(name, str(heard))
+        state = (await http.get(f"{url}/state", params={"name": name})).json()
+    return {"reward": 1.0, "heard": heard, "calls": state["calls"], "ticks": state["ticks"]}

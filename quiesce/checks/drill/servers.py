@@ -36,6 +36,7 @@ from quiesce.servers.agent.server import AgentServerCore, AgentSettings
 from quiesce.servers.agent.transport import JournalTransport
 from quiesce.servers.http.asgi import App, encoded
 from quiesce.servers.policy.server import PolicySettings
+from quiesce.servers.resource.event_streams import OnStream
 from quiesce.servers.resource.server import ResourceServerCore, ResourceSettings
 from quiesce.servers.resource.sessions import ResourceSession
 from quiesce.servers.runs.calls import Outcome
@@ -377,9 +378,9 @@ class _ResourceServer(ResourceServerCore):
             self._seeds[without_ids(session.log.seed)] = f"{seed} {service_of(self.name)}"
         return super()._scope(rollout_id, session, request)
 
-    def _app(self, rollout_id: str) -> App:
+    def _app(self, rollout_id: str, on_stream: OnStream = None) -> App:
         note = partial(self._servers.note_received, rollout_id)
-        app = noting_calls(super()._app(rollout_id), service_of(self.name), note)
+        app = noting_calls(super()._app(rollout_id, on_stream), service_of(self.name), note)
 
         async def call_and_stop(scope: Any, receive: Any, send: Any) -> None:
             await app(scope, receive, send)

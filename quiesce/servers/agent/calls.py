@@ -3,8 +3,8 @@
 This code runs outside the run's context, so the run's clock, timeouts and cancellations do not
 affect it. The loop receives each outcome through its scheduler.
 
-A loop receives the stream of a model or a stateless tool as it arrives, and a session's once it is
-complete. Subscriptions to the future messages of a session or an MCP server are refused.
+A loop receives an event stream as it arrives. Subscriptions to the future messages of an MCP
+server, or of a session that takes one call at a time, are refused.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ from quiesce.storage.journal.journal import (
     rewound,
     sessions_in_overlap,
 )
-from quiesce.storage.journal.pieces import CUT, failure_after
+from quiesce.storage.journal.pieces import CLOSED, CUT, failure_after
 from quiesce.storage.journal.unrecorded import CONNECTION, EVENT, Unrecorded
 from quiesce.storage.journal.websocket_calls import PIPELINED
 from quiesce.storage.upgrade.replays import DELAYED
@@ -757,9 +757,12 @@ class OutgoingCalls(CallSender):
         return await self.streams.begin_try(entry, request)
 
     async def tell_taken(self, entry: Entry, taken_bytes: int | None) -> None:
-        """Tell the policy server how much of a live stream the agent has taken, or None for all."""
+        """Tell a server how much of its live stream the agent has taken, or None for all."""
         url = self._router.url_for(entry.server, self._run.rollout_id, wire.TAKE.encode())
-        headers = self._identity_headers(entry)
+        if (stream := self.streams.being_read(entry)) is not None and stream.name:
+            headers = {correction.STREAM: stream.name}
+        else:
+            headers = self._identity_headers(entry)
         if taken_bytes is not None:
             headers[correction.TAKEN] = str(taken_bytes)
         request = httpx.Request("POST", url, headers=headers)
@@ -779,7 +782,8 @@ class OutgoingCalls(CallSender):
             return await self._other_host_call(entry, request)
         is_stateless = entry.server in self._gate.stateless
         is_mcp = "mcp-protocol-version" in request.headers or "mcp-method" in request.headers
-        if subscribes(request) and (is_mcp or not (is_stateless and self._run.recover)):
+        admits_others = is_stateless or entry.server in self._parallel
+        if subscribes(request) and (is_mcp or not (admits_others and self._run.recover)):
             self.settle(entry, NO_SUBSCRIPTION)
             return NO_SUBSCRIPTION
         if is_stateless:
@@ -854,7 +858,7 @@ class OutgoingCalls(CallSender):
         """Send a call to a session, record it, and return the outcome for the loop.
 
         After a read timeout, the loop continues. The request stays in flight, to find out whether
-        the server applies it (H5).
+        the server applies it (H5). A stream that the loop has begun to read is closed then.
         """
         call = self._clock.call(entry.number)
         limit_s = _take_read_timeout(request)
@@ -865,18 +869,19 @@ class OutgoingCalls(CallSender):
 
         async def send() -> Outcome:
             nonlocal sending
-            if limit_s is None:
-                outcome = await self._send_to_session(entry, request)
-            else:
-                if sending is not None:
-                    await _cancel(sending)
-                sending = asyncio.create_task(self._send_to_session(entry, request))
-                query = partial(self._query_work, entry)
-                progress = HiddenProgress(self._clock, call, entry.server, limit_s, query)
-                if await _times_out(call, sending, limit_s, progress):
-                    return READ_TIMEOUT
-                outcome = await sending
-                sending = None
+            with self.streams.of_session(entry, is_tool=kind == "tool"):
+                if limit_s is None:
+                    outcome = await self._send_to_session(entry, request)
+                else:
+                    if sending is not None:
+                        await _cancel(sending)
+                    sending = asyncio.create_task(self._send_to_session(entry, request))
+                    query = partial(self._query_work, entry)
+                    progress = HiddenProgress(self._clock, call, entry.server, limit_s, query)
+                    if await _times_out(call, sending, limit_s, progress):
+                        return READ_TIMEOUT
+                    outcome = await sending
+                    sending = None
             if kind == "judge":  # A refusal of quiesce's own must not be taken for the model's.
                 await self._check_refusal(outcome)
             return outcome
@@ -896,6 +901,13 @@ class OutgoingCalls(CallSender):
                 await _cancel(sending)
         await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
         await self._check_refusal(outcome)
+        stream = self.streams.being_read(entry)
+        has_closed = stream is not None and (stream.is_closed or received is not outcome)
+        if isinstance(outcome, Reply) and CLOSED in dict(outcome.headers) and not has_closed:
+            raise await self._run_again_in_new_session(
+                entry, "has had a stream closed by a lost run"
+            )
+        received = await self.streams.as_read(entry, outcome, received)
         self.settle(entry, received, revision=revision_of(outcome))
         if not self._clock.is_due(entry.number):
             self.note_times(entry, call.began_s, call.at_s)
@@ -1221,14 +1233,21 @@ class OutgoingCalls(CallSender):
     async def _deliver_timeout(
         self, entry: Entry, sending: asyncio.Task[Outcome], failure: Outcome
     ) -> None:
-        """Give the loop its read timeout when that is due, unless the request ends first."""
-        due = asyncio.create_task(self._clock.until_due(entry.number))
+        """Give the loop its read timeout when that is due, unless the request ends first.
+
+        A stream ends soon once it is closed, so its timeout follows its events and that end.
+        """
+        is_stream_open = self.streams.being_read(entry) is not None
+        waiting = (
+            self.tell_taken(entry, None) if is_stream_open else self._clock.until_due(entry.number)
+        )
+        due = asyncio.create_task(waiting)
         try:
             await asyncio.wait([due, sending], return_when=asyncio.FIRST_COMPLETED)
         finally:
             await _cancel(due)
         await self._gate.until(lambda: not self._gate.holds_replies)
-        if not sending.done():
+        if not (is_stream_open or sending.done()):
             self.settle(entry, failure)
             self._deliver(entry, failure)
 

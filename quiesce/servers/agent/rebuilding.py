@@ -27,6 +27,7 @@ from quiesce.servers.runs.calls import (
     request_id,
 )
 from quiesce.storage.journal.journal import Entry, Failure, sessions_in_overlap
+from quiesce.storage.journal.pieces import CLOSED, CUT, failure_after
 from quiesce.util.reply import Reply, parse_unsigned
 
 # Sends a call with extra headers, which override its own, and retries until its outcome is known.
@@ -174,6 +175,8 @@ class SessionRebuilder:
                     recovery.EXPECT_CHAIN: chain,
                     recovery.REBUILT_BY: name,
                 }
+                if isinstance(entry.outcome, Reply):
+                    original_headers |= {k: v for k, v in entry.outcome.headers if k == CLOSED}
                 outcome = await self._send(waiting, self.requests[entry.number], original_headers)
                 if revision_of(outcome) is None:
                     return False
@@ -242,6 +245,8 @@ def _matches_recorded(resent: Outcome, recorded: Outcome | None) -> bool:
     """Return whether a resent call's outcome agrees with the one that the loop received."""
     if not (isinstance(resent, Reply) and isinstance(recorded, Reply)):
         return True  # the loop received a timeout, so there is no response to compare
+    if CUT in recorded.headers or failure_after(recorded):  # The loop has only read a part.
+        return chain_of(recorded) == chain_of(resent)
     return (resent.status, resent.body) == (recorded.status, recorded.body) and (
         chain_of(recorded) in ("", chain_of(resent))
     )

@@ -7,7 +7,8 @@ new run takes over, and replays the rollout up to that call.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Protocol
 
@@ -21,7 +22,7 @@ from quiesce.servers.agent.runs import LoopRun
 from quiesce.servers.agent.streams import LiveStream, PiecewiseReply, SavedStream
 from quiesce.servers.hold.gate import GateView
 from quiesce.servers.http import correction
-from quiesce.servers.runs.call_errors import NOT_THE_SAMPLES, with_verdict
+from quiesce.servers.runs.call_errors import NOT_THE_SAMPLES, verdict_on, with_verdict
 from quiesce.servers.runs.calls import Outcome
 from quiesce.servers.runs.retries import Retries
 from quiesce.servers.runs.rollout_states import GATE, STATELESS
@@ -56,6 +57,7 @@ class RunStreams:
         self._calls = calls
         self._scopes: dict[int, asyncio.Timeout] = {}  # what ends each call to a judge or a tool
         self._to_tools: set[int] = set()
+        self._to_sessions: set[int] = set()
         self._readers: tuple[EventStream, ...] = ()  # those that may be open
 
     # -- the agent's side ----------------------------------------------------------------------
@@ -108,7 +110,8 @@ class RunStreams:
     async def begin_try(self, entry: Entry, request: httpx.Request) -> OnPiece | None:
         """Return what gets the pieces of a try. Raises Refused if the agent has read another."""
         run = self._run
-        if not (entry.call or (run.recover and entry.number in self._scopes)):
+        is_to_session = entry.number in self._to_sessions
+        if not (entry.call or (run.recover and (is_to_session or entry.number in self._scopes))):
             return None
         if isinstance(earlier := self.open.get(entry.number), LiveStream):
             if earlier.reader is not None and earlier.sample_id:
@@ -122,7 +125,13 @@ class RunStreams:
         if not (is_tool or b"stream" in request.content or b"stream" in request.url.raw_path):
             return None
         may_go_back = run.recover is not None and self.breaks_of(entry) < MAX_BROKEN_STREAMS
-        stream = LiveStream(run, entry, is_handed_over=may_go_back, is_from_tool=is_tool)
+        stream = LiveStream(
+            run,
+            entry,
+            is_handed_over=may_go_back,
+            is_from_tool=is_tool,
+            is_relayed=is_to_session or entry.call is not None,
+        )
         stream.on_taken = partial(self._on_taken, entry)
         stream.on_generated = partial(self._on_generated, entry)
         self.open[entry.number] = stream
@@ -165,7 +174,7 @@ class RunStreams:
             call.finish(call.estimate.worked_s)
         if (scope := self._scopes.get(entry.number)) is not None:
             scope.reschedule(0.0)
-        elif entry.call is not None:
+        elif entry.call is not None or entry.number in self._to_sessions:
             work = self._calls.tell_taken(entry, taken_bytes)
             telling = asyncio.create_task(work, context=sending.get_context().copy())
             sending.add_done_callback(lambda _: telling.cancel())
@@ -195,10 +204,45 @@ class RunStreams:
             if is_tool:
                 self.end_try(entry)
 
+    @contextlib.contextmanager
+    def of_session(self, entry: Entry, *, is_tool: bool) -> Iterator[None]:
+        """Hand over the events of a call to a session, while the agent waits for that call."""
+        if entry.abandoned or entry.outcome is not None:
+            yield
+            return
+        self._to_sessions.add(entry.number)
+        if is_tool:
+            self._to_tools.add(entry.number)
+        try:
+            yield
+        finally:
+            self._to_sessions.discard(entry.number)
+            self._to_tools.discard(entry.number)
+            self.end_try(entry)
+
+    def being_read(self, entry: Entry) -> LiveStream | None:
+        stream = self.open.get(entry.number)
+        return stream if isinstance(stream, LiveStream) and stream.reader is not None else None
+
+    async def as_read(self, entry: Entry, outcome: Outcome, received: Outcome) -> Outcome:
+        """Return what to record of a session's `outcome`. Raises Refused for an outage.
+
+        `received` is the same, unless the agent's read timeout has come first.
+        """
+        if (stream := self.being_read(entry)) is None:
+            return received
+        verdict = verdict_on(received)
+        if verdict in NOT_THE_SAMPLES or not isinstance(outcome, Reply):
+            raise await self.go_back(entry)
+        read = stream.as_read(outcome, received if isinstance(received, Failure) else None)
+        if (recorded := stream.to_record(read)) is None:
+            raise await self.go_back(entry)
+        return with_verdict(recorded, verdict) if verdict else recorded
+
     async def with_events(self, entry: Entry, failure: Failure) -> Outcome:
         """Return a tool's failure with the events before it. Raises Refused for an outage."""
-        stream = self.open.get(entry.number)
-        if not (isinstance(stream, LiveStream) and stream.is_from_tool and stream.reader):
+        stream = self.being_read(entry)
+        if stream is None or not stream.is_from_tool:
             return failure
         if failure.verdict in NOT_THE_SAMPLES:
             raise await self.go_back(entry)

@@ -35,6 +35,7 @@ MIN_GAP_S = 0.1  # between two pieces of a saved reply whose events the journal 
 LINGER_S = 0.02
 # What follows these in a model's reply waits until that is judged and recorded.
 _WITHHELD = re.compile(rb'\A\s*(: x-quiesce-|data: ?\[DONE\])|"error": ?[{"]')
+_BROKEN = Failure(httpx.RemoteProtocolError.__name__, "")  # An app has raised in mid-stream.
 
 
 class PiecewiseReply:
@@ -99,6 +100,9 @@ class PiecewiseReply:
 class LiveStream(PiecewiseReply):
     """One sample of a call, whose server is still sending.
 
+    Args:
+        is_relayed: Whether it comes through a policy server or a session, which say if it is live.
+
     Attributes:
         on_taken: Tells the server how much the agent has taken, or None for all of it.
         on_generated: Called when the server begins to wait for that.
@@ -118,12 +122,19 @@ class LiveStream(PiecewiseReply):
     _body: bytearray
 
     def __init__(
-        self, run: LoopRun, entry: Entry, *, is_handed_over: bool, is_from_tool: bool
+        self,
+        run: LoopRun,
+        entry: Entry,
+        *,
+        is_handed_over: bool,
+        is_from_tool: bool,
+        is_relayed: bool,
     ) -> None:
         super().__init__(run, entry, Reply(httpx.codes.OK, (), b""), bytearray())
         self.began_s: float = run.scheduler.loop.real_time()
         self.is_from_tool = is_from_tool
         self._is_handed_over = is_handed_over
+        self._is_relayed = is_relayed
         self._call = run.clock.call(entry.number)
         self._splitter = sse.EventSplitter()
         self._blank = b""
@@ -134,9 +145,14 @@ class LiveStream(PiecewiseReply):
     def is_closed(self) -> bool:
         return self.reader is not None and self.reader.is_closed
 
+    @property
+    def name(self) -> str:
+        """What its session calls it, or "" if it is from no session."""
+        return dict(self._head.headers).get(correction.STREAM, "")
+
     def feed(self, head: Reply, piece: bytes) -> bool:
         """Take a piece from the server, in any thread. Return whether more are wanted."""
-        if self._entry.call is None or (correction.HEADER, correction.LIVE) in head.headers:
+        if not self._is_relayed or (correction.HEADER, correction.LIVE) in head.headers:
             self._on_loop(self._add, head, piece)
         return not (self._is_stopped or self.is_closed)
 
@@ -165,6 +181,8 @@ class LiveStream(PiecewiseReply):
         for event in () if self._is_stopped else self._splitter.feed(piece):
             if not self.is_from_tool:
                 self._inspect(event)
+            elif self._is_relayed and event.lstrip().startswith(correction.COMMENT):
+                self._is_withholding = True
             if self._repeated_bytes:
                 self._repeated_bytes -= len(event)
             elif not event.strip():  # It may begin a trailer.
@@ -232,6 +250,20 @@ class LiveStream(PiecewiseReply):
         """Return the events so far as a reply, after which the agent gets this failure."""
         headers = *self._head.headers, (FAILURE, failure.kind)
         return Reply(self._head.status, headers, bytes(self._body))
+
+    def as_read(self, recorded: Reply, failure: Failure | None) -> Reply:
+        """Return what the agent has got of a session's response, with the session's new state."""
+        assert self.reader is not None
+        is_continued = recorded.good and recorded.body.startswith(self._body)
+        if self.is_closed:
+            read = self.cut()
+        elif failure is not None or not is_continued:
+            read = self.ending_in(failure or _BROKEN)
+        else:
+            return recorded
+        ours = (pair for pair in recorded.headers if pair[0].startswith("x-quiesce-"))
+        headers = (it for it in read.headers if it[0] not in (correction.HEADER, correction.STREAM))
+        return Reply(read.status, (*headers, *ours), read.body)
 
     def to_record(self, reply: Reply) -> Reply | None:
         """Return the call's reply with its times, or None if the agent has read another."""

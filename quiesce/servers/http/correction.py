@@ -17,12 +17,14 @@ from quiesce.util.reply import Reply
 
 HEADER = "x-quiesce-correction"  # marks a request whose sender accepts corrections
 LIVE = "live"  # as its value, on a request and on the response that is sent in that way
+COMMENT = f": {HEADER} ".encode()
 AWAITS_READER = b": x-quiesce-awaits-reader\n\n"
 REPLACED = b": x-quiesce-replaced\n\n"  # ends a live sample that is lost
 # On a live response, names a sample that can continue. On a request, asks for that sample alone.
 SAMPLE = "x-quiesce-sample"
+STREAM = "x-quiesce-stream"  # names a session's live response, also with `wire.TAKE`, to close it
 TAKEN = "x-quiesce-taken"  # with `wire.TAKE`: how many bytes the agent has taken, unless all
-_MARK = f"\n\n: {HEADER} ".encode()
+_MARK = b"\n\n" + COMMENT
 _HEAD = msgspec.json.Decoder(tuple[int, tuple[tuple[str, str], ...]])
 
 

@@ -39,6 +39,7 @@ from quiesce.storage.journal.credentials import (
     without_credentials,
 )
 from quiesce.storage.journal.journal import Beginning, Reads
+from quiesce.storage.journal.pieces import CLOSED
 from quiesce.storage.journal.seeds import with_new_ids, without_ids
 from quiesce.util.logs import logger
 from quiesce.util.reply import Reply
@@ -179,7 +180,9 @@ class RequestLog:
         at_us = max(now_us + self._ahead_us, stood_at_us)
         request = _log_entry(scope, body, at_us, at_us + epoch_us)
         reply, succeeded = await self._handle(app, scope, request)
-        self._requests.append(evolve(request, answer=_digest(reply)))
+        closed = tuple(pair for pair in reply.headers if pair[0] == CLOSED)
+        headers = request.headers + closed
+        self._requests.append(evolve(request, headers=headers, answer=_digest(reply)))
         clock.count.note_call()
         if clock.count.is_over_limit:
             _warn_of_readings()

@@ -53,7 +53,7 @@ from quiesce.servers.hold.timed_tool import (
     note_deferral,
     with_timed_pieces,
 )
-from quiesce.servers.http import limits
+from quiesce.servers.http import correction, limits
 from quiesce.servers.http.asgi import (
     App,
     CallingRun,
@@ -80,6 +80,11 @@ from quiesce.servers.resource.calls import (
 )
 from quiesce.servers.resource.codec_queue import CodecQueue, is_async
 from quiesce.servers.resource.effects import EffectWatch
+from quiesce.servers.resource.event_streams import (
+    EventStreams,
+    OnStream,
+    with_followed_streams,
+)
 from quiesce.servers.resource.group_answers import GroupAnswers
 from quiesce.servers.resource.mcp import is_handshake
 from quiesce.servers.resource.options import Mode, SessionCodec
@@ -115,6 +120,7 @@ LOOKUP_TIMEOUT_S = 5.0
 DEFER_TIMEOUT_S = 30.0
 ORPHAN_TIMEOUT_S = 60.0  # for a call whose rollout is over, which may still be cleaning up
 _NOT_FOR_APP = (
+    correction.HEADER.encode(),
     recovery.MAY_DEFER.encode(),
     recovery.OPEN_CALLS.encode(),
     recovery.REPLAYED.encode(),
@@ -219,6 +225,7 @@ class ResourceServerCore(Part[ResourceSession]):
         self._calls_without_rollout = 0  # number of calls in flight that belong to no rollout
         self._retiring: dict[str, asyncio.Task[None]] = {}
         self._rebuilds = Rebuilds()
+        self._streams = EventStreams()
         self._shared_calls = SharedCalls(settings.name)
         self._frozen = False
         self._oldest_incarnation = 0
@@ -291,9 +298,10 @@ class ResourceServerCore(Part[ResourceSession]):
             self._generations = itertools.count(int.from_bytes(os.urandom(5)))
             self._generation = next(self._generations)
 
-    def _app(self, rollout_id: str) -> App:
+    def _app(self, rollout_id: str, on_stream: OnStream = None) -> App:
         """Return the wrapped app, as this rollout's calls reach it."""
-        return with_timed_pieces(self._protocols.wrap(self._call_app, rollout_id))
+        app = with_timed_pieces(self._protocols.wrap(self._call_app, rollout_id))
+        return with_followed_streams(app, on_stream)
 
     async def _call_app(self, scope: Any, receive: Any, send: Any) -> None:
         async def send_marked(message: dict[str, Any]) -> None:
@@ -327,14 +335,15 @@ class ResourceServerCore(Part[ResourceSession]):
         is_tool_probe = wire.PROBE in headers and request.method != "POST"
         if is_tool_probe and not getattr(self.inner, "takes_probes", False):
             await Response(status_code=204)(scope, receive, send)  # The app's process responds.
+        elif scope["path"] == wire.TAKE:
+            self._streams.close(headers.get(correction.STREAM, ""))
+            await Response(status_code=204)(scope, receive, send)
         elif self.mode == "stateless" or (not marked and subscribes(request)):
             await self._call_app(scope, receive, send)  # it changes nothing, and may never end
         elif not marked:
             await self._serve_other_call(scope, receive, send)
         else:
-            response = await handle_errors(self._serve_rollout_call(request, headers))
-            if self._settings.attaches and self._log is not None:
-                await self._log.write_after_call(headers[wire.ROLLOUT])
+            response = await handle_errors(self._serve_rollout_call(request, headers, send))
             await response(scope, receive, send)
 
     async def _serve_other_call(self, scope: Any, receive: Any, send: Any) -> None:
@@ -389,12 +398,24 @@ class ResourceServerCore(Part[ResourceSession]):
 
     # -- a rollout's call ----------------------------------------------------------------------
 
-    async def _serve_rollout_call(self, request: Request, headers: dict[str, str]) -> Response:
-        """Serve a call that carries a rollout's headers."""
-        caller, body = parse_caller(headers), await read_body(request, limits.CALL_BYTES)
+    async def _serve_rollout_call(
+        self, request: Request, headers: dict[str, str], send: Any
+    ) -> Response:
+        """Serve a call that carries a rollout's headers, and return what remains to be sent."""
+        caller = parse_caller(headers)
+        call = ToolRequest(request.scope, headers, await read_body(request, limits.CALL_BYTES))
+        with self._streams.reading(call, send) as reader:
+            response = await handle_errors(
+                reader.undeferred(partial(self._serve_in_session, caller, call))
+            )
+            if self._settings.attaches and self._log is not None:
+                await self._log.write_after_call(caller.rollout_id)
+            return await reader.finish(response)
+
+    async def _serve_in_session(self, caller: CallingRun, call: ToolRequest) -> Response:
+        headers = call.headers
         if branching.FORK in headers:
             self._check_forkable()
-        call = ToolRequest(request.scope, headers, body)
         if recovery.REBUILD in headers:
             self._start_rebuild(caller, call)
             return Response(status_code=202)
@@ -771,7 +792,8 @@ class ResourceServerCore(Part[ResourceSession]):
         # A restarted server must not respond from an empty session.
         session.check_state(identity.revision, identity.chain)
         scope = self._scope(rollout_id, session, request)
-        reply, _ = await call_buffered(self._app(rollout_id), scope, request.body)
+        with self._streams.sending(request) as on_stream:
+            reply, _ = await call_buffered(self._app(rollout_id, on_stream), scope, request.body)
         reply = evolve(reply, headers=(*reply.headers, *await duration_headers()))
         reply = _with_state_of(session, reply)
         if group is None or not (group.has_overlapped or group.is_cancelled):
@@ -936,13 +958,14 @@ class ResourceServerCore(Part[ResourceSession]):
         scope = self._scope(rollout_id, session, request)
         body = request.body
         recorded = self.mode == "replay" or is_handshake(body)
-        app = self._app(rollout_id)
-        if recorded:
-            reply, succeeded = await session.log.call_and_log(
-                app, scope, body, counts_downtime=self._settings.clock == "real"
-            )
-        else:
-            reply, succeeded = await call_buffered(app, scope, body)
+        with self._streams.sending(request) as on_stream:
+            app = self._app(rollout_id, on_stream)
+            if recorded:
+                reply, succeeded = await session.log.call_and_log(
+                    app, scope, body, counts_downtime=self._settings.clock == "real"
+                )
+            else:
+                reply, succeeded = await call_buffered(app, scope, body)
         reply = evolve(reply, headers=(*reply.headers, *await duration_headers()))
         if group is not None:
             group.check_not_cancelled()

@@ -28,6 +28,7 @@ from quiesce.replay.other_hosts import OnPiece
 from quiesce.replay.work_time import OpenCall, Work
 from quiesce.servers.hold.gate import GateView
 from quiesce.servers.http import correction
+from quiesce.servers.http.asgi import encoded
 from quiesce.servers.runs import call_errors, retries, stored_responses, suspects
 from quiesce.servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce.servers.runs.service_router import ServiceRouter
@@ -390,6 +391,7 @@ class CallSender:
         the request is the agent's own, so that its time counts on the run's clock.
         """
         on_piece = await self._begin_try(entry, request)
+        on_piece = on_piece if is_charged else None
         self._move(entry, place)
         router = self._router
         ours, stale = (
@@ -401,7 +403,8 @@ class CallSender:
         router.send_to(server, request)
         # This transport returns nothing until the response has ended.
         is_whole = isinstance(router.transports[server], httpx.ASGITransport)
-        if on_piece is not None and entry.call is not None and not is_whole:
+        is_relayed = entry.call is not None or recovery.MAY_DEFER in extra_headers
+        if on_piece is not None and is_relayed and not is_whole:
             request.headers[correction.HEADER] = correction.LIVE
         call = self._run.clock.call(entry.number)
         if is_charged:
@@ -413,10 +416,7 @@ class CallSender:
         try:
             async with router.canceller.calling(server):
                 response = await router.transports[server].handle_async_request(request)
-                content, report = await _read(response, call, on_piece, is_from_tool=not entry.call)
-                if entry.call is not None and content.endswith(correction.AWAITS_READER):
-                    rest = await self._rest_of(entry, server, response.headers[wire.ROW])
-                    content, report = work.split_trailer(content + rest)
+                reply, report = await self._read_reply(entry, server, response, on_piece)
         except TimeoutError:
             self._note_interruption(entry)
             return (
@@ -437,12 +437,25 @@ class CallSender:
             call.end_try(_work_in(report))
         router.reached.add(entry.server)
         router.responses[server] += 1
-        reply = Reply(response.status_code, reply_headers(response.headers.raw), content)
-        if entry.call is not None and is_stream(response.headers):
-            reply = correction.apply(reply)
         if entry.call is None and reply.good:
             router.retries.record_tool_success(entry.server, path_of(entry))
         return reply, dict(reply.headers), False
+
+    async def _read_reply(
+        self, entry: Entry, server: str, response: httpx.Response, on_piece: OnPiece | None
+    ) -> tuple[Reply, str]:
+        """Return what a response comes to, and its server's report of the work."""
+        call = self._run.clock.call(entry.number)
+        content, report = await _read(response, call, on_piece, is_from_tool=not entry.call)
+        if entry.call is not None and content.endswith(correction.AWAITS_READER):
+            rest = await self._rest_of(entry, server, response.headers[wire.ROW])
+            content, report = work.split_trailer(content + rest)
+        reply = Reply(response.status_code, reply_headers(response.headers.raw), content)
+        if correction.STREAM in response.headers:
+            return _recorded_response(reply)
+        if entry.call is not None and is_stream(response.headers):
+            reply = correction.apply(reply)
+        return reply, report
 
     async def _rest_of(self, entry: Entry, server: str, row: str) -> bytes:
         """Get the end of a live stream. One response would never end behind a buffering proxy."""
@@ -609,6 +622,14 @@ async def _read(
                 pieces.add(piece)
             body = pieces.reply().body
     return (body, report) if report else work.split_trailer(body)
+
+
+def _recorded_response(stream: Reply) -> tuple[Reply, str]:
+    """Return the response with which a session's live stream ends, and its report of the work."""
+    reply = correction.apply(stream)
+    headers = encoded(pair for pair in reply.headers if pair[0] != work.RECORDED)
+    report = dict(reply.headers).get(work.RECORDED, "")
+    return Reply(reply.status, reply_headers(headers), reply.body), report
 
 
 def _work_in(report: str) -> Work | None:

@@ -1,0 +1,121 @@
+"""A session's events arrive as they do without quiesce, also across a crash (W14.2)."""
+
+import asyncio
+import os
+import signal
+
+import pytest
+
+from quiesce import Job, SessionDict, Tool
+from tests.jobs.crashing import a_worker, crash
+from tests.jobs.model import served, until
+from tests.jobs.streaming_tools import reads_ticks, ticker
+from tests.jobs.support import descendants
+from tests.jobs.test_tool_streams import count, playing
+
+LONG = list(range(1, 15))
+# What the tool does, the agent's limits, and what the agent hears.
+CASES = {
+    "busy": ({"last": LONG[-1], "then": "end", "idle_s": 3}, LONG),
+    "closed": ({"last": 2, "then": "wait", "until": 2}, [1, 2]),
+    "idle": ({"last": 2, "then": "wait", "idle_s": 3}, [1, 2, "TimeoutError"]),
+    "silent": ({"last": 2, "then": "wait", "read_s": 3}, [1, 2, "ReadTimeout"]),
+    "empty": ({"last": 0, "then": "wait", "idle_s": 3}, ["TimeoutError"]),
+    "broken": ({"last": 2, "then": "raise"}, [1, 2, "RemoteProtocolError"]),
+}
+TASKS = [{"name": name, **fields} for name, (fields, _) in CASES.items()]
+RESULTS = [
+    {"reward": 1.0, "heard": heard, "calls": 1, "ticks": fields["last"]}
+    for fields, heard in CASES.values()
+]
+TOOLS = {
+    "replay": Tool(ticker),
+    "serial": Tool(ticker, parallel_calls=False),
+    "codec": Tool(ticker, codec=SessionDict("tests.jobs.streaming_tools:TICKS")),
+}
+
+
+@pytest.fixture
+def new_job(model, monkeypatch):
+    monkeypatch.setenv("MODEL_URL", model.url)
+
+    def new(folder, tool=TOOLS["replay"]):
+        return Job(folder, agent=reads_ticks, model=model.url, tools={"tool": tool})
+
+    return new
+
+
+def results(groups):
+    return [one.result for [one] in groups]
+
+
+async def test_the_expected_results_are_those_of_plain_python(model, monkeypatch):
+    monkeypatch.setenv("MODEL_URL", model.url)
+    with served(ticker) as url:
+        assert await asyncio.gather(*(reads_ticks(it | {"url": url}) for it in TASKS)) == RESULTS
+
+
+async def played_through_a_crash(new_job, model, folder, tool, tasks):
+    model.holds = lambda _, turn: turn == 1
+    async with new_job(folder, tool) as job, playing(job, tasks) as play:
+        await until(lambda: len(model.held) == len(tasks) or play.done())
+        folder = crash(folder)
+    await until(lambda: not model.held)
+    model.release()
+    async with new_job(folder, tool) as job:
+        groups = await job.play(1, tasks)
+        assert (job.costs["start_overs"], model.repeated) == (0, set())
+    return results(groups)
+
+
+@pytest.mark.parametrize("tool", TOOLS)
+async def test_a_restored_session_has_seen_the_same_close(new_job, model, tmp_path, tool):
+    played = await played_through_a_crash(new_job, model, tmp_path / "run", TOOLS[tool], TASKS)
+    assert played == RESULTS
+
+
+async def test_a_close_reaches_a_running_server(new_job, model, tmp_path):
+    with served(ticker) as url:
+        tool = Tool(url=url, mode="attach")
+        played = await played_through_a_crash(new_job, model, tmp_path / "run", tool, TASKS[:-1])
+    assert played == RESULTS[:-1]
+
+
+async def test_a_session_that_its_server_has_lost_is_rebuilt_with_its_close(
+    new_job, model, tmp_path
+):
+    model.holds = lambda _, turn: turn == 1
+    async with new_job(tmp_path / "run") as job, playing(job, TASKS) as play:
+        await until(lambda: len(model.held) == len(TASKS))
+        os.kill(tool_pid(), signal.SIGKILL)
+        model.release()
+        assert (results(await play), model.repeated) == (RESULTS, set())
+
+
+@pytest.mark.parametrize("victim", ["worker", "tool"])
+async def test_a_kill_in_mid_stream_costs_no_turn(new_job, model, tmp_path, victim):
+    fields = {"last": LONG[-1], "idle_s": 3, "folder": str(tmp_path)}
+    tasks = [
+        {"name": "ends", "then": "end", **fields},
+        {"name": "closes", "then": "wait", "until": LONG[-1], **fields},
+    ]
+    async with new_job(tmp_path / "run") as job, playing(job, tasks) as play:
+        await until(lambda: count(tmp_path, "heard-*-2") == len(tasks))
+        os.kill(a_worker() if victim == "worker" else tool_pid(), signal.SIGKILL)
+        assert (results(await play), model.repeated) == ([RESULTS[0]] * 2, set())
+
+
+async def test_a_weight_update_does_not_wait_for_a_stream_or_end_it(new_job, tmp_path):
+    task = {"name": "a", "last": LONG[-1], "then": "wait", "until": LONG[-1], "idle_s": 3}
+    async with (
+        new_job(tmp_path / "run") as job,
+        playing(job, [task | {"folder": str(tmp_path)}]) as play,
+    ):
+        await until(lambda: count(tmp_path, "heard-*"))
+        async with job.new_weights(step=0):
+            await asyncio.sleep(4)
+        assert results(await play) == [RESULTS[0]]
+
+
+def tool_pid():
+    return next(pid for pid, name in descendants(os.getpid()).items() if "tool" in name)
