@@ -619,14 +619,29 @@ class Scheduler(RunState):
         return number in self._replies and not self._replies[number].done()
 
     def enqueue_piece(
-        self, number: int, size: int, release: Callable[[int], None], *, is_saved: bool = False
+        self,
+        number: int,
+        size: int,
+        release: Callable[[int], None],
+        *,
+        is_saved: bool = False,
+        passes_hold: bool = False,
     ) -> None:
-        """Queue a call of `release(size)`. A new piece replaces one that is still pending."""
+        """Queue a call of `release(size)`. A new piece replaces one that is still pending.
+
+        Args:
+            passes_hold: Whether its server goes on during a hold, so that a close must not wait.
+        """
         if self.over or not self.is_awaited(number):
             return
         if not is_saved:
             self.drop_piece(number)
-        self._enqueue(PIECE, number, _Delivery(partial(release, size), size))
+        delivery = _Delivery(partial(release, size), size)
+        if passes_hold and self._gate.holds_replies and self.replay is None and not self._is_frozen:
+            self._record(PIECE, number, size)
+            self._deliver(delivery)
+        else:
+            self._enqueue(PIECE, number, delivery)
 
     def drop_piece(self, number: int) -> None:
         self._pending.pop((PIECE, number), None)

@@ -51,6 +51,11 @@ def failure_after(outcome: Reply | Failure) -> Failure | None:
     return Failure(kind, "") if kind else None
 
 
+def is_partial(outcome: Reply | Failure) -> bool:
+    """Return whether this is a stream that a close or an error has ended."""
+    return isinstance(outcome, Reply) and (CUT in outcome.headers or bool(failure_after(outcome)))
+
+
 def without_lost_pieces(record: Record) -> Record:
     """Return the journal without the events of pieces whose reply it lacks."""
     numbers = {event.number for event in record.events if event.kind == PIECE}

@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import json
 import os
+import time
 import uuid
 from pathlib import Path
 
@@ -102,11 +103,17 @@ async def _tick(request):
     session = request.headers.get("x-quiesce-rollout", order["name"])
     state = TICKS.setdefault(session, {"calls": 0, "ticks": 0, "is_open": True})
     state["calls"] += 1
+    await asyncio.sleep(order.get("head_s", 0))
+    if order["then"] == "block":
+        return StreamingResponse(_until_read(state), media_type="text/event-stream")
+    gap_s = order.get("gap_s", GAP_S)
+    state["is_open"] = bool(gap_s)  # Without a wait, no cancellation reaches the generator.
 
     async def events():
         try:
             while state["ticks"] < order["last"]:
-                await asyncio.sleep(GAP_S)
+                if gap_s:
+                    await asyncio.sleep(gap_s)
                 state["ticks"] += 1
                 yield f"data: {state['ticks']}\n\n"
             await asyncio.sleep(GAP_S)
@@ -120,8 +127,17 @@ async def _tick(request):
     return StreamingResponse(events(), media_type="text/event-stream")
 
 
+def _until_read(state):
+    """Block a thread, which no close can end, until the rollout reads its state."""
+    yield "data: 1\n\n"
+    while "is_read" not in state:
+        time.sleep(0.01)
+    state["is_open"] = False
+
+
 async def _state(request):
     state = TICKS[request.headers.get("x-quiesce-rollout", request.query_params["name"])]
+    state["is_read"] = True
     while state["is_open"]:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     return JSONResponse(state)
@@ -142,13 +158,19 @@ async def reads_ticks(task):
             await http.post(f"{os.environ['MODEL_URL']}/v1/chat/completions", json=body)
 
         await say(name)
-        order = {key: task[key] for key in ("name", "last", "then")}
+        until = task.get("until")
+        if "until_in" in task:  # A command makes its rollout run again.
+            await (await asyncio.create_subprocess_exec("true")).wait()
+            until = int(Path(task["until_in"]).read_text())  # noqa: ASYNC240
+        order = {
+            key: task[key] for key in ("name", "last", "then", "head_s", "gap_s") if key in task
+        }
         try:
             async with http.stream(
                 "POST", f"{url}/tick", json=order, timeout=task.get("read_s")
             ) as response:
                 lines = response.aiter_lines()
-                while task.get("until") not in heard:
+                while until not in heard:
                     line = await asyncio.wait_for(anext(lines, None), task.get("idle_s"))
                     if line is None:
                         break

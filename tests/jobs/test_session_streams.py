@@ -1,8 +1,11 @@
 """A session's events arrive as they do without quiesce, also across a crash (W14.2)."""
 
 import asyncio
+import contextlib
 import os
 import signal
+import socket
+from pathlib import Path
 
 import pytest
 
@@ -10,7 +13,7 @@ from quiesce import Job, SessionDict, Tool
 from tests.jobs.crashing import a_worker, crash
 from tests.jobs.model import served, until
 from tests.jobs.streaming_tools import reads_ticks, ticker
-from tests.jobs.support import descendants
+from tests.jobs.support import descendants, python
 from tests.jobs.test_tool_streams import count, playing
 
 LONG = list(range(1, 15))
@@ -92,29 +95,90 @@ async def test_a_session_that_its_server_has_lost_is_rebuilt_with_its_close(
         assert (results(await play), model.repeated) == (RESULTS, set())
 
 
+# The app would go on after the close, but not before a busy machine has passed that on.
+CLOSES = {"name": "closes", "last": 9, "then": "end", "until": 3, "gap_s": 2}
+CLOSED = {"reward": 1.0, "heard": [1, 2, 3], "calls": 1, "ticks": 3}
+
+
 @pytest.mark.parametrize("victim", ["worker", "tool"])
 async def test_a_kill_in_mid_stream_costs_no_turn(new_job, model, tmp_path, victim):
-    fields = {"last": LONG[-1], "idle_s": 3, "folder": str(tmp_path)}
-    tasks = [
-        {"name": "ends", "then": "end", **fields},
-        {"name": "closes", "then": "wait", "until": LONG[-1], **fields},
-    ]
+    tasks = [it | {"folder": str(tmp_path)} for it in (TASKS[0], TASKS[-1] | {"gap_s": 1}, CLOSES)]
     async with new_job(tmp_path / "run") as job, playing(job, tasks) as play:
-        await until(lambda: count(tmp_path, "heard-*-2") == len(tasks))
+        await until(lambda: count(tmp_path, "heard-*-1") == len(tasks))
         os.kill(a_worker() if victim == "worker" else tool_pid(), signal.SIGKILL)
-        assert (results(await play), model.repeated) == ([RESULTS[0]] * 2, set())
+        assert (results(await play), model.repeated) == ([RESULTS[0], RESULTS[-1], CLOSED], set())
 
 
-async def test_a_weight_update_does_not_wait_for_a_stream_or_end_it(new_job, tmp_path):
-    task = {"name": "a", "last": LONG[-1], "then": "wait", "until": LONG[-1], "idle_s": 3}
-    async with (
-        new_job(tmp_path / "run") as job,
-        playing(job, [task | {"folder": str(tmp_path)}]) as play,
-    ):
-        await until(lambda: count(tmp_path, "heard-*"))
+async def test_a_weight_update_neither_waits_for_a_stream_nor_delays_its_close(new_job, tmp_path):
+    tasks = [it | {"folder": str(tmp_path)} for it in (TASKS[0], CLOSES)]
+    async with new_job(tmp_path / "run") as job, playing(job, tasks) as play:
+        await until(lambda: count(tmp_path, "heard-*-1") == len(tasks))
         async with job.new_weights(step=0):
+            await until(lambda: count(tmp_path, "heard-closes-3"))
             await asyncio.sleep(4)
-        assert results(await play) == [RESULTS[0]]
+        assert results(await play) == [RESULTS[0], CLOSED]
+
+
+async def test_a_rollout_that_runs_again_and_reads_less_gets_a_new_session(
+    new_job, model, tmp_path
+):
+    (tmp_path / "until").write_text("4")
+    tasks = [CLOSES | {"until_in": str(tmp_path / "until")}]
+    model.holds = lambda _, turn: turn == 1
+    async with new_job(tmp_path / "run") as job, playing(job, tasks):
+        await until(lambda: model.held)
+        folder = crash(tmp_path / "run")
+    await until(lambda: not model.held)
+    model.release()
+    (tmp_path / "until").write_text("3")
+    async with new_job(folder) as job:
+        assert results(await job.play(1, tasks)) == [CLOSED]
+
+
+LEFT = {
+    "blocks": ({"last": 0, "then": "block", "until": 1}, [1]),
+    "silent": ({"last": 0, "then": "block", "read_s": 2}, [1, "ReadTimeout"]),
+    "late": ({"last": 9, "then": "wait", "head_s": 2, "read_s": 1, "gap_s": 600}, ["ReadTimeout"]),
+    "endless": ({"last": 1e12, "then": "end", "gap_s": 0, "until": 3}, [1, 2, 3]),
+}
+
+
+@pytest.mark.parametrize("name", LEFT)
+async def test_an_app_cannot_hold_up_an_agent_that_has_left_its_stream(new_job, tmp_path, name):
+    fields, heard = LEFT[name]
+    async with new_job(tmp_path / "run") as job:
+        [result] = results(await job.play(1, [{"name": name, **fields}]))
+    assert result["heard"] == heard
+
+
+async def test_a_running_server_that_dies_in_mid_stream_is_an_outage(new_job, model, tmp_path):
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+
+    @contextlib.contextmanager
+    def serving():
+        with python(
+            "-m",
+            "uvicorn",
+            "tests.jobs.streaming_tools:ticker",
+            f"--port={port}",
+            cwd=Path(__file__).parents[2],
+        ) as server:
+            try:
+                yield
+            finally:
+                server.kill()
+
+    tool = Tool(url=f"http://127.0.0.1:{port}")
+    tasks = [TASKS[0] | {"folder": str(tmp_path)}]
+    async with new_job(tmp_path / "run", tool) as job, contextlib.AsyncExitStack() as stack:
+        with serving():
+            play = await stack.enter_async_context(playing(job, tasks))
+            await until(lambda: count(tmp_path, "heard-*-2"))
+        await asyncio.sleep(2)
+        with serving():
+            assert (results(await play), model.repeated) == ([RESULTS[0]], set())
 
 
 def tool_pid():

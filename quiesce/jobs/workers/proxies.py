@@ -21,7 +21,7 @@ from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import KEEP_ALIVE, ConnectionPool
 from quiesce.participants.gym.protocol import wire
 from quiesce.replay.context import SESSION, calling_run
-from quiesce.servers.http.asgi import encoded, is_loopback, serve_non_http
+from quiesce.servers.http.asgi import NoReply, encoded, is_loopback, serve_non_http
 from quiesce.storage.journal.unrecorded import CONNECTION
 from quiesce.util.logs import logger
 from quiesce.util.reply import UNCOMPRESSED, reply_headers
@@ -216,5 +216,7 @@ class Proxy:
         response.raw_headers = encoded(reply_headers(reply.headers.raw))
         try:
             await response(scope, receive, send)
+        except httpx.TransportError as error:
+            raise NoReply(f"{self._origin} has broken off its response: {error!r}") from None
         finally:
             await reply.aclose()

@@ -103,6 +103,11 @@ def has_content(events: bytes) -> bool:
     return _CONTENT.search(events) is not None
 
 
+def count_data(events: bytes) -> int:
+    """Return how many of these events have data. Comments, such as pings, have none."""
+    return sum(bool(text_of(event)) for event in split_events(events))
+
+
 def data_of(event: bytes) -> Any:
     """Return the event's data as parsed JSON, as text such as `[DONE]`, or None if it has none."""
     return data_in(text_of(event))

@@ -47,6 +47,7 @@ from quiesce.servers.agent.rebuilding import (
     CannotAlign,
     SessionDiverged,
     SessionRebuilder,
+    close_point_of,
     revision_of,
 )
 from quiesce.servers.agent.run_streams import RunStreams
@@ -96,7 +97,7 @@ from quiesce.storage.journal.journal import (
     rewound,
     sessions_in_overlap,
 )
-from quiesce.storage.journal.pieces import CLOSED, CUT, failure_after
+from quiesce.storage.journal.pieces import CUT, is_partial
 from quiesce.storage.journal.unrecorded import CONNECTION, EVENT, Unrecorded
 from quiesce.storage.journal.websocket_calls import PIPELINED
 from quiesce.storage.upgrade.replays import DELAYED
@@ -107,6 +108,7 @@ log = logger("quiesce.gym.agent")
 
 _DECODING_HEADERS = frozenset({"content-encoding", "content-length", "transfer-encoding"})
 
+_MCP_HEADERS = "mcp-protocol-version", "mcp-method", "mcp-session-id"
 NO_SUBSCRIPTION = Reply(
     405,
     (("allow", "POST, DELETE"), ("content-type", "text/plain")),
@@ -116,6 +118,7 @@ NO_SUBSCRIPTION = Reply(
 # A call to a session that takes this long may hang. Calls that wait behind it are charged from then
 # on, so that the loop's time limits can still end the rollout.
 MAX_QUEUED_S = 600.0
+CLOSING_S = 2.0  # The next call waits this long for an app whose stream is closed, uncharged.
 MAX_JOIN_PAUSE_S = 0.25  # between two tries of a call that may overlap others
 LONG_BODY_BYTES = 1 << 15  # Hashing a shorter body costs less than a header.
 ADMISSION_PAUSE_S = 2.0  # on average, between two tries to enter a full environment
@@ -406,7 +409,7 @@ class OutgoingCalls(CallSender):
         if entry.call is not None or entry.server in self._gate.stateless or entry.is_other_host:
             return False
         timed_out = isinstance(entry.outcome, Failure) and entry.outcome.kind in _OPEN_FAILURES
-        if entry.outcome is not None and not timed_out:
+        if entry.outcome is not None and not (timed_out or is_partial(entry.outcome)):
             return False
         since = self._run.journal.record().entries[entry.number - 1 :]
         return all(call.revision is None for call in since if call.server == entry.server)
@@ -757,17 +760,32 @@ class OutgoingCalls(CallSender):
         return await self.streams.begin_try(entry, request)
 
     async def tell_taken(self, entry: Entry, taken_bytes: int | None) -> None:
-        """Tell a server how much of its live stream the agent has taken, or None for all."""
-        url = self._router.url_for(entry.server, self._run.rollout_id, wire.TAKE.encode())
-        if (stream := self.streams.being_read(entry)) is not None and stream.name:
-            headers = {correction.STREAM: stream.name}
-        else:
-            headers = self._identity_headers(entry)
+        """Tell the policy server how much of a live stream the agent has taken, or None for all."""
+        headers = self._identity_headers(entry)
         if taken_bytes is not None:
             headers[correction.TAKEN] = str(taken_bytes)
+        await self._post_take(entry, headers)
+
+    async def _post_take(self, entry: Entry, headers: Mapping[str, str]) -> None:
+        url = self._router.url_for(entry.server, self._run.rollout_id, wire.TAKE.encode())
         request = httpx.Request("POST", url, headers=headers)
         while not (await self._send_unrecorded(entry.server, request)).good:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
+
+    async def close_session_stream(
+        self, entry: Entry, name: str, failure: Failure | None = None
+    ) -> None:
+        """Disconnect a session's app. If that goes on, the loop continues as after a timeout."""
+        await self._post_take(entry, {correction.STREAM: name})
+        await asyncio.sleep(CLOSING_S)
+        await self._clock.until_due(entry.number)
+        await self._gate.until(lambda: not self._gate.holds_replies)
+        stream = self.streams.being_read(entry)
+        if stream is not None and self._run.journal.entry(entry.number).outcome is None:
+            stream.stop()
+            if (read := stream.to_record(stream.read_so_far(failure))) is not None:
+                self.settle(entry, read)
+                self._deliver(entry, read)
 
     async def _settle_when_due(self, entry: Entry, outcome: Outcome, **fields: Any) -> Outcome:
         self.streams.end_try(entry)
@@ -781,7 +799,7 @@ class OutgoingCalls(CallSender):
         if entry.is_other_host:
             return await self._other_host_call(entry, request)
         is_stateless = entry.server in self._gate.stateless
-        is_mcp = "mcp-protocol-version" in request.headers or "mcp-method" in request.headers
+        is_mcp = any(name in request.headers for name in _MCP_HEADERS)
         admits_others = is_stateless or entry.server in self._parallel
         if subscribes(request) and (is_mcp or not (admits_others and self._run.recover)):
             self.settle(entry, NO_SUBSCRIPTION)
@@ -862,6 +880,7 @@ class OutgoingCalls(CallSender):
         """
         call = self._clock.call(entry.number)
         limit_s = _take_read_timeout(request)
+        request.headers.update(close_point_of(entry))
         kind: Kind = "judge" if _is_for_model(request) else "tool"
         # An unsaved session forgets a failed call to a model.
         is_repeatable = kind == "judge" and entry.server in self._router.unsaved
@@ -869,7 +888,7 @@ class OutgoingCalls(CallSender):
 
         async def send() -> Outcome:
             nonlocal sending
-            with self.streams.of_session(entry, is_tool=kind == "tool"):
+            with self.streams.handing_over_session(entry, is_tool=kind == "tool"):
                 if limit_s is None:
                     outcome = await self._send_to_session(entry, request)
                 else:
@@ -901,13 +920,7 @@ class OutgoingCalls(CallSender):
                 await _cancel(sending)
         await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
         await self._check_refusal(outcome)
-        stream = self.streams.being_read(entry)
-        has_closed = stream is not None and (stream.is_closed or received is not outcome)
-        if isinstance(outcome, Reply) and CLOSED in dict(outcome.headers) and not has_closed:
-            raise await self._run_again_in_new_session(
-                entry, "has had a stream closed by a lost run"
-            )
-        received = await self.streams.as_read(entry, outcome, received)
+        received = await self.streams.session_outcome(entry, outcome, received)
         self.settle(entry, received, revision=revision_of(outcome))
         if not self._clock.is_due(entry.number):
             self.note_times(entry, call.began_s, call.at_s)
@@ -971,7 +984,7 @@ class OutgoingCalls(CallSender):
         is_overtaken = (recovery.GROUP_ANSWER, recovery.OVERTAKEN) in reply.headers
         if is_overtaken and not reply.good:
             raise self._run.cancel(wire.SPLIT_GROUP, f"{entry.server} has failed a repeated call.")
-        is_unfinished = CUT in reply.headers or failure_after(reply) is not None
+        is_unfinished = is_partial(reply)
         if is_overtaken and is_unfinished:  # The agent may have waited for absent partners.
             detail = f"{entry.server} has not finished its response to a repeated call."
             raise self._run.cancel(wire.SPLIT_GROUP, detail)
@@ -1233,21 +1246,17 @@ class OutgoingCalls(CallSender):
     async def _deliver_timeout(
         self, entry: Entry, sending: asyncio.Task[Outcome], failure: Outcome
     ) -> None:
-        """Give the loop its read timeout when that is due, unless the request ends first.
-
-        A stream ends soon once it is closed, so its timeout follows its events and that end.
-        """
-        is_stream_open = self.streams.being_read(entry) is not None
-        waiting = (
-            self.tell_taken(entry, None) if is_stream_open else self._clock.until_due(entry.number)
-        )
-        due = asyncio.create_task(waiting)
+        """Give the loop its read timeout when that is due, unless the request ends first."""
+        if (stream := self.streams.being_read(entry)) is not None and isinstance(failure, Failure):
+            due = asyncio.create_task(self.close_session_stream(entry, stream.name, failure))
+        else:
+            due = asyncio.create_task(self._clock.until_due(entry.number))
         try:
             await asyncio.wait([due, sending], return_when=asyncio.FIRST_COMPLETED)
         finally:
             await _cancel(due)
         await self._gate.until(lambda: not self._gate.holds_replies)
-        if not (is_stream_open or sending.done()):
+        if stream is None and not sending.done():
             self.settle(entry, failure)
             self._deliver(entry, failure)
 

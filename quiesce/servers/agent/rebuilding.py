@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 import httpx
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.models.apis import sse
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.servers.agent.runs import ALIGNING, LoopRun
 from quiesce.servers.runs.call_errors import verdict_on
@@ -27,7 +28,7 @@ from quiesce.servers.runs.calls import (
     request_id,
 )
 from quiesce.storage.journal.journal import Entry, Failure, sessions_in_overlap
-from quiesce.storage.journal.pieces import CLOSED, CUT, failure_after
+from quiesce.storage.journal.pieces import CLOSED, is_partial
 from quiesce.util.reply import Reply, parse_unsigned
 
 # Sends a call with extra headers, which override its own, and retries until its outcome is known.
@@ -174,9 +175,8 @@ class SessionRebuilder:
                     wire.EXPECT_REVISION: str(revision),
                     recovery.EXPECT_CHAIN: chain,
                     recovery.REBUILT_BY: name,
+                    **close_point_of(entry),
                 }
-                if isinstance(entry.outcome, Reply):
-                    original_headers |= {k: v for k, v in entry.outcome.headers if k == CLOSED}
                 outcome = await self._send(waiting, self.requests[entry.number], original_headers)
                 if revision_of(outcome) is None:
                     return False
@@ -218,6 +218,17 @@ class SessionRebuilder:
                 yield entry, revision, chain
 
 
+def close_point_of(entry: Entry) -> dict[str, str]:
+    """Return the header that closes a repeated call's stream where the loop has left it, if any."""
+    outcome = entry.outcome
+    if not isinstance(outcome, Reply):
+        return {CLOSED: "0:0"} if entry.abandoned or outcome is not None else {}
+    headers = dict(outcome.headers)
+    if is_partial(outcome) and wire.REVISION not in headers:  # Its app had yet to return.
+        return {CLOSED: f"{sse.count_data(outcome.body)}:0"}
+    return {CLOSED: headers[CLOSED]} if CLOSED in headers else {}
+
+
 def _was_shown(read: Entry) -> bool:
     return isinstance(read.outcome, Reply) and not (read.abandoned or verdict_on(read.outcome))
 
@@ -245,8 +256,9 @@ def _matches_recorded(resent: Outcome, recorded: Outcome | None) -> bool:
     """Return whether a resent call's outcome agrees with the one that the loop received."""
     if not (isinstance(resent, Reply) and isinstance(recorded, Reply)):
         return True  # the loop received a timeout, so there is no response to compare
-    if CUT in recorded.headers or failure_after(recorded):  # The loop has only read a part.
-        return chain_of(recorded) == chain_of(resent)
+    if is_partial(recorded):
+        has_events = not resent.good or resent.body.startswith(recorded.body)
+        return has_events and chain_of(recorded) in ("", chain_of(resent))
     return (resent.status, resent.body) == (recorded.status, recorded.body) and (
         chain_of(recorded) in ("", chain_of(resent))
     )

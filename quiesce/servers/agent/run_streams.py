@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Protocol
@@ -40,6 +41,8 @@ class _Calls(Protocol):
     def task_of(self, number: int) -> asyncio.Task[None] | None: ...
 
     async def tell_taken(self, entry: Entry, taken_bytes: int | None) -> None: ...
+
+    async def close_session_stream(self, entry: Entry, name: str) -> None: ...
 
 
 class RunStreams:
@@ -132,7 +135,7 @@ class RunStreams:
             is_from_tool=is_tool,
             is_relayed=is_to_session or entry.call is not None,
         )
-        stream.on_taken = partial(self._on_taken, entry)
+        stream.on_taken = partial(self._on_taken, entry, weakref.proxy(stream))
         stream.on_generated = partial(self._on_generated, entry)
         self.open[entry.number] = stream
         return stream.feed
@@ -166,18 +169,23 @@ class RunStreams:
         self._run.clock.call(entry.number).wait_for_reader()
         self._move(entry, GATE)  # No save waits for a slow reader.
 
-    def _on_taken(self, entry: Entry, taken_bytes: int | None) -> None:
+    def _on_taken(self, entry: Entry, stream: LiveStream, taken_bytes: int | None) -> None:
         if self._run.over or (sending := self._calls.task_of(entry.number)) is None:
             return
         call = self._run.clock.call(entry.number)
-        if call.is_read_live or entry.number in self._to_tools:
+        if stream.reader is not None and (call.is_read_live or stream.is_from_tool):
             call.finish(call.estimate.worked_s)
         if (scope := self._scopes.get(entry.number)) is not None:
             scope.reschedule(0.0)
-        elif entry.call is not None or entry.number in self._to_sessions:
+            return
+        if stream.name:
+            work = self._calls.close_session_stream(entry, stream.name)
+        elif entry.call is not None:
             work = self._calls.tell_taken(entry, taken_bytes)
-            telling = asyncio.create_task(work, context=sending.get_context().copy())
-            sending.add_done_callback(lambda _: telling.cancel())
+        else:
+            return
+        telling = asyncio.create_task(work, context=sending.get_context().copy())
+        sending.add_done_callback(lambda _: telling.cancel())
 
     def _move(self, entry: Entry, place: str) -> None:
         self._run.move(entry.number, place if entry.call else STATELESS)
@@ -205,7 +213,7 @@ class RunStreams:
                 self.end_try(entry)
 
     @contextlib.contextmanager
-    def of_session(self, entry: Entry, *, is_tool: bool) -> Iterator[None]:
+    def handing_over_session(self, entry: Entry, *, is_tool: bool) -> Iterator[None]:
         """Hand over the events of a call to a session, while the agent waits for that call."""
         if entry.abandoned or entry.outcome is not None:
             yield
@@ -224,7 +232,7 @@ class RunStreams:
         stream = self.open.get(entry.number)
         return stream if isinstance(stream, LiveStream) and stream.reader is not None else None
 
-    async def as_read(self, entry: Entry, outcome: Outcome, received: Outcome) -> Outcome:
+    async def session_outcome(self, entry: Entry, outcome: Outcome, received: Outcome) -> Outcome:
         """Return what to record of a session's `outcome`. Raises Refused for an outage.
 
         `received` is the same, unless the agent's read timeout has come first.
@@ -234,7 +242,7 @@ class RunStreams:
         verdict = verdict_on(received)
         if verdict in NOT_THE_SAMPLES or not isinstance(outcome, Reply):
             raise await self.go_back(entry)
-        read = stream.as_read(outcome, received if isinstance(received, Failure) else None)
+        read = stream.part_of(outcome, received if isinstance(received, Failure) else None)
         if (recorded := stream.to_record(read)) is None:
             raise await self.go_back(entry)
         return with_verdict(recorded, verdict) if verdict else recorded
@@ -250,10 +258,12 @@ class RunStreams:
 
     async def until_closed_are_recorded(self, entry: Entry) -> None:
         """Let a new call wait for the replies that its agent has closed, which it may build on."""
-        closed = (n for n, it in self.open.items() if isinstance(it, LiveStream) and it.is_closed)
-        if tasks := list(filter(None, map(self._calls.task_of, closed))):
-            self._move(entry, GATE)
-            await asyncio.wait(tasks)
+        for number, stream in list(self.open.items()):
+            task = self._calls.task_of(number)
+            if isinstance(stream, LiveStream) and stream.is_closed and task and stream.outcome:
+                self._move(entry, GATE)
+                # The task of a session's call may go on after its outcome.
+                await asyncio.wait([task, stream.outcome], return_when=asyncio.FIRST_COMPLETED)
 
     def end_try(self, entry: Entry) -> None:
         if isinstance(stream := self.open.get(entry.number), LiveStream):

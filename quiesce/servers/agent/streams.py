@@ -210,11 +210,19 @@ class LiveStream(PiecewiseReply):
 
     def _enqueue(self, head: Reply) -> None:
         self._is_lingering = False
-        if not self._is_stopped:
+        self._head = head
+        scheduler = self._run.scheduler
+        number = self._entry.number
+        if self.reader is None and (self._is_stopped or not scheduler.is_awaited(number)):
+            if self.name and not (self.is_taken or self._is_withholding):  # Its agent has left.
+                self.is_taken = True
+                self.on_taken(0)
+        elif not self._is_stopped:
             self._enqueued_bytes = len(self._body)
-            self._head = head
             self._call.is_read_live = bool(self._body)
-            self._run.scheduler.enqueue_piece(self._entry.number, len(self._body), self.release)
+            scheduler.enqueue_piece(
+                number, len(self._body), self.release, passes_hold=self.is_from_tool
+            )
 
     def release(self, size: int) -> None:
         self._pieces.append((self._call.estimate.worked_s, size))
@@ -251,19 +259,20 @@ class LiveStream(PiecewiseReply):
         headers = *self._head.headers, (FAILURE, failure.kind)
         return Reply(self._head.status, headers, bytes(self._body))
 
-    def as_read(self, recorded: Reply, failure: Failure | None) -> Reply:
-        """Return what the agent has got of a session's response, with the session's new state."""
-        assert self.reader is not None
-        is_continued = recorded.good and recorded.body.startswith(self._body)
-        if self.is_closed:
-            read = self.cut()
-        elif failure is not None or not is_continued:
-            read = self.ending_in(failure or _BROKEN)
-        else:
-            return recorded
-        ours = (pair for pair in recorded.headers if pair[0].startswith("x-quiesce-"))
+    def read_so_far(self, failure: Failure | None) -> Reply:
+        """Return a session's response up to the agent's close, or else up to this failure."""
+        read = self.cut() if self.is_closed else self.ending_in(failure or _BROKEN)
         headers = (it for it in read.headers if it[0] not in (correction.HEADER, correction.STREAM))
-        return Reply(read.status, (*headers, *ours), read.body)
+        return Reply(read.status, tuple(headers), read.body)
+
+    def part_of(self, recorded: Reply, failure: Failure | None) -> Reply:
+        """Return what the agent has got of a session's response, with the session's new state."""
+        is_continued = recorded.good and recorded.body.startswith(self._body)
+        if is_continued and not (self.is_closed or failure):
+            return recorded
+        read = self.read_so_far(failure)
+        ours = (pair for pair in recorded.headers if pair[0].startswith("x-quiesce-"))
+        return Reply(read.status, (*read.headers, *ours), read.body)
 
     def to_record(self, reply: Reply) -> Reply | None:
         """Return the call's reply with its times, or None if the agent has read another."""
@@ -338,7 +347,12 @@ class SavedStream(PiecewiseReply):
 
     def _on_close(self) -> None:
         assert self.reader is not None
-        if self._entry.committed and _has_unread_text(self._head, self.reader.taken_bytes):
+        taken_bytes = self.reader.taken_bytes
+        if self._entry.committed and _has_unread_text(self._head, taken_bytes):
+            self._reject("less")
+        # The app of a session has gone on to the saved close, or else to its end.
+        is_early = self._is_cut or not self._is_finished
+        if self._entry.revision and is_early and sse.count_data(self._head.body[taken_bytes:]):
             self._reject("less")
 
     def _reject(self, amount: str) -> None:

@@ -192,6 +192,24 @@ class AppStopped(RuntimeError):
     """Unwinds an app whose response is no longer wanted. It is no error of that app."""
 
 
+class NoReply(ConnectionError):
+    """The server to which an app forwards has broken off its response."""
+
+
+_OUTAGE = ((ends.HEADER, ends.TOOL_SERVER),)
+
+
+def reply_to_error(error: BaseException) -> Reply:
+    """Log what an app has raised, and return the response that takes the place of its own."""
+    if isinstance(error, NoReply):
+        return Reply(502, ((wire.NO_REPLY, "yes"),), str(error).encode())
+    if open_files.is_shortage(error):
+        return Reply(500, _OUTAGE, b"Too many open files")
+    if not isinstance(error, AppStopped):
+        log_raised(log, "the app", error)
+    return Reply(500, (("content-type", "text/plain"),), b"Internal Server Error")
+
+
 async def call_buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]:
     """Call an ASGI app, and return (its buffered response, whether it succeeded).
 
@@ -216,7 +234,6 @@ async def call_buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]
             content.extend(message.get("body", b""))
             complete = not message.get("more_body", False)
 
-    outage = ((ends.HEADER, ends.TOOL_SERVER),)
     task = asyncio.current_task()
     try:
         await app(scope, receive, send)
@@ -224,13 +241,9 @@ async def call_buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]
         is_cancelled = task is not None and task.cancelling()
         if isinstance(error, GeneratorExit) or (is_cancelled and not isinstance(error, Exception)):
             raise
-        if open_files.is_shortage(error):
-            return Reply(500, outage, b"Too many open files"), False
-        if not isinstance(error, AppStopped):
-            log_raised(log, "the app", error)
-        return Reply(500, (("content-type", "text/plain"),), b"Internal Server Error"), False
+        return reply_to_error(error), False
     if open_files.are_used_up():  # The app may have caught the error.
-        headers += outage
+        headers += _OUTAGE
     return Reply(status, headers, bytes(content)), complete and status < 500
 
 

@@ -1,7 +1,8 @@
 """Forwards the event streams of sessions while their apps send them (W14.2).
 
 A session still records each response whole, with the times of its events. So a caller that repeats
-a call gets them at the same pace. A close is a part of the call, and a rebuild repeats it.
+a call gets them at the same pace. A close is a part of the call, and a rebuild repeats it. The
+close of a repeat comes too late for the app, so that rollout needs a new session.
 """
 
 from __future__ import annotations
@@ -20,17 +21,24 @@ from starlette.responses import Response
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.running.timing import now_s
 from quiesce.models.apis import sse
-from quiesce.participants.gym.protocol import wire
-from quiesce.replay.catch_up import SLACK_S
+from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.servers.http import correction
-from quiesce.servers.http.asgi import App, decoded, encoded, to_response
+from quiesce.servers.http.asgi import (
+    App,
+    decoded,
+    encoded,
+    error_response,
+    reply_to_error,
+    to_response,
+)
 from quiesce.servers.resource.calls import RequestIdentity, ToolRequest
 from quiesce.storage.journal.pieces import CLOSED, PIECES, pieces_of, with_pieces
 from quiesce.util.reply import Reply
 
-LINGER_S = 0.02  # A response that ends this soon is sent whole.
+WHOLE_S = 0.02  # A response that ends this soon is sent whole.
 PIECE_S = 0.1  # Events within this time are recorded as one piece.
 MAX_CLOSED_S = 600.0  # An app that ignores a close may never return.
+_NOT_REPEATED = "cannot repeat a stream that has not come to its end"
 _CLOSED = CLOSED.encode()
 _PIECES = PIECES.encode()
 
@@ -117,6 +125,7 @@ class _AppCall:
     async def send(self, message: Any) -> None:
         if self.events is not None:
             self._add(self.events, message)
+            await asyncio.sleep(0)  # An app that never waits would keep out its reader and a close.
         elif (head := _head_of_stream(message)) is None:
             await self._send(message)
         else:
@@ -165,7 +174,7 @@ class _AppCall:
         head = events.head
         if events.closed:
             head = Reply(head.status, (*head.headers, (CLOSED, events.closed)), b"")
-        if now_s() - self._began_s >= LINGER_S or events.closed:
+        if now_s() - self._began_s >= WHOLE_S or events.closed:
             head = with_pieces(head, events.pieces)
         rest = b"" if events.closed else self._splitter.rest()
         await self._send(_start(head))
@@ -187,9 +196,12 @@ def with_followed_streams(app: App, on_stream: OnStream) -> App:
         try:
             async with call.limit:
                 await app(scope, call.receive, call.send)
-        except Exception:
-            if call.events is None or not call.events.closed:  # No client sees a later error.
+        except Exception as error:
+            if call.events is None:
                 raise
+            if not call.events.closed:  # No client sees a later error.
+                await _send_error(error, call.events, send)
+                return
         finally:
             if call.events is not None:
                 call.events.end()
@@ -199,24 +211,33 @@ def with_followed_streams(app: App, on_stream: OnStream) -> App:
     return followed
 
 
+async def _send_error(error: Exception, events: SentEvents, send: Any) -> None:
+    """Respond as to any app that raises, but show that its stream had begun."""
+    reply = with_pieces(reply_to_error(error), events.pieces[:1])
+    await send(_start(reply))
+    await send(_body(reply.body, has_more=False))
+
+
 class Reader:
     """Responds to one request. It forwards an event stream at the pace of the app."""
 
     _forwarding: asyncio.Task[None] | None = None
     _events: SentEvents | None = None
-    _has_begun = False
+    _is_repeat = False
+    _sent_bytes = 0
 
     def __init__(self, request: ToolRequest, send: Any, by_name: dict[str, Reader]) -> None:
         self.request = request
         self._send = send
         self._by_name = by_name
-        self._name = ""
+        self._name = ""  # It gets one when its stream begins.
         self._began_s = now_s()
         self._is_closed = asyncio.Event()
 
-    def follow(self, events: SentEvents) -> None:
+    def follow(self, events: SentEvents, *, is_repeat: bool) -> None:
         if self._events is None and self.request.headers.get(correction.HEADER) == correction.LIVE:
             self._events = events
+            self._is_repeat = is_repeat
             self._forwarding = asyncio.create_task(self._forward(events), context=Context())
 
     def close(self) -> None:
@@ -229,61 +250,73 @@ class Reader:
         if self._forwarding is not None:
             self._forwarding.cancel()
 
-    async def undeferred(self, serve: Callable[[], Awaitable[Response]]) -> Response:
+    async def serve(self, try_once: Callable[[], Awaitable[Response]]) -> Response:
         """Serve the request, which is not deferred if it waits for its own earlier stream."""
         while True:
             try:
-                return await serve()
+                return await try_once()
             except Refused as refusal:
                 if refusal.code != wire.PARKED or self._forwarding is None:
                     raise
             await self._forwarding
-            await asyncio.sleep(LINGER_S)
+            await asyncio.sleep(WHOLE_S)
 
     async def finish(self, response: Response) -> Response:
         """Return what remains to be sent: the response, or the end of its stream, which has it."""
         if self._events is None and _PIECES not in dict(response.raw_headers):
             return response
-        headers = tuple(it for it in decoded(response.raw_headers) if it[0] != "content-length")
-        reply = Reply(response.status_code, headers, bytes(response.body))
+        reply = _reply_of(response)
         if pieces_of(reply):
-            self.follow(SentEvents.of_recorded(reply))
-        is_due = self._has_begun or pieces_of(reply)
-        if self._forwarding is not None and self._events and self._events.has_ended and is_due:
+            self.follow(SentEvents.of_recorded(reply), is_repeat=True)
+        events = self._events
+        is_due = self._name or (reply.good and pieces_of(reply))
+        if self._forwarding and events and events.has_ended and is_due and not self._is_void(reply):
             await self._forwarding
         self.stop()
-        reply = evolve(reply, headers=tuple(it for it in headers if it[0] != PIECES))
-        return _StreamEnd(correction.encode(reply)) if self._has_begun else to_response(reply)
+        if self._is_void(reply):
+            reply = _reply_of(error_response(Refused(recovery.SESSION_REPLACED, _NOT_REPEATED)))
+        reply = evolve(reply, headers=tuple(it for it in reply.headers if it[0] != PIECES))
+        return _StreamEnd(correction.encode(reply)) if self._name else to_response(reply)
+
+    def _is_void(self, reply: Reply) -> bool:
+        """Return whether a repeat and the app have not seen the stream end at the same point."""
+        if not (self._is_repeat and self._events and pieces_of(reply)):
+            return False
+        if self._events.closed or not (reply.good or self._name):
+            return True
+        return (
+            self._is_closed.is_set()
+            and sse.count_data(bytes(self._events.body[self._sent_bytes :])) > 0
+        )
 
     async def _forward(self, events: SentEvents) -> None:
-        await self._sleep_until(max(events.pieces[0][0], LINGER_S))
+        await self._sleep_until(max(events.pieces[0][0], WHOLE_S))
         self._name = uuid.uuid4().hex
         self._by_name[self._name] = self
         ours = (correction.HEADER, correction.LIVE), (correction.STREAM, self._name)
-        self._has_begun = True
         await self._send(_start(Reply(events.head.status, (*events.head.headers, *ours), b"")))
-        position = sent = 0
-        at_s = 0.0
+        position = 0
         while not self._is_closed.is_set():
             at_s, size = events.pieces[position]
-            if size > sent:
-                await self._sleep_until(at_s)
-                await self._send(_body(bytes(events.body[sent:size]), has_more=True))
-                sent = size
+            if size > self._sent_bytes:
+                if not await self._sleep_until(at_s):
+                    break
+                await self._send(_body(bytes(events.body[self._sent_bytes : size]), has_more=True))
+                self._sent_bytes = size
             elif position + 1 < len(events.pieces):
                 position += 1
             elif events.has_ended:
                 break
             else:
                 await events.changed.wait()
-        if events.closed:  # An earlier run has closed it, and this one gets the time to do so too.
-            await self._sleep_until(at_s + _parse_closed(events.closed)[1] + SLACK_S)
 
-    async def _sleep_until(self, at_s: float) -> None:
+    async def _sleep_until(self, at_s: float) -> bool:
+        """Wait for this time of the call, and return False if a close has come first."""
         if self._began_s + at_s > now_s():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(self._began_s + at_s):
                     await self._is_closed.wait()
+        return not self._is_closed.is_set()
 
 
 class EventStreams:
@@ -327,7 +360,7 @@ class EventStreams:
         if key in self._open and (reader := self._readers.get(key)):
             request, events = self._open[key]
             if _is_same_call(request, reader.request):
-                reader.follow(events)
+                reader.follow(events, is_repeat=reader.request is not request)
 
     def close(self, name: str) -> None:
         """Tell the app that the reader with this name has closed its stream."""
@@ -340,6 +373,11 @@ class _StreamEnd(Response):
 
     async def __call__(self, _scope: Any, _receive: Any, send: Any) -> None:
         await send(_body(bytes(self.body), has_more=False))
+
+
+def _reply_of(response: Response) -> Reply:
+    headers = tuple(it for it in decoded(response.raw_headers) if it[0] != "content-length")
+    return Reply(response.status_code, headers, bytes(response.body))
 
 
 def _key_of(request: ToolRequest) -> tuple[str, str]:

@@ -406,7 +406,7 @@ class ResourceServerCore(Part[ResourceSession]):
         call = ToolRequest(request.scope, headers, await read_body(request, limits.CALL_BYTES))
         with self._streams.reading(call, send) as reader:
             response = await handle_errors(
-                reader.undeferred(partial(self._serve_in_session, caller, call))
+                reader.serve(partial(self._serve_in_session, caller, call))
             )
             if self._settings.attaches and self._log is not None:
                 await self._log.write_after_call(caller.rollout_id)

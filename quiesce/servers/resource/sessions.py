@@ -45,7 +45,7 @@ from quiesce.servers.resource.codec_queue import CodecQueue
 from quiesce.servers.resource.options import Mode, SessionCodec
 from quiesce.servers.resource.overlap import CallGroup
 from quiesce.servers.resource.request_log import RequestLog
-from quiesce.storage.journal.pieces import PIECES
+from quiesce.storage.journal.pieces import CLOSED, PIECES
 from quiesce.util import strict
 from quiesce.util.error_log import ThrottledLog
 from quiesce.util.logs import logger
@@ -61,7 +61,7 @@ _REWINDS = itertools.count(1)
 
 CHAIN_LETTERS = 16
 _VOLATILE_HEADERS = frozenset(
-    {"date", "content-length", recovery.CHAIN, recovery.REBUILT_BY, work.RECORDED, PIECES}
+    {"date", "content-length", recovery.CHAIN, recovery.REBUILT_BY, work.RECORDED, PIECES, CLOSED}
 )
 
 
