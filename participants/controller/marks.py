@@ -39,7 +39,6 @@ MARKS: Mapping[str, Callable[[Row], object]] = {
     "uncertain_turns": _has_any("uncertain_turns_at"),
     "uncertain_times": _has_any("uncertain_times_at"),
     "uncertain_session": _has_any("uncertain_session_at"),
-    "old_code": lambda row: row.get("old_code"),
 }
 
 

@@ -118,11 +118,15 @@ def with_rolled_back(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
     if not isinstance(versions, list | array) or "choice_lengths" not in row:
         return dict(row)
     incarnations = row.get("incarnation") or [0] * len(versions)
-    lost = [
-        any(incarnation < restore and _may_exceed(label, version) for restore, version in rollbacks)
-        for incarnation, label in zip(incarnations, versions, strict=True)
-    ]
-    return {**row, "rolled_back": list(map(int, lost))}
+    calls = zip(versions, incarnations, strict=True)
+    return {**row, "rolled_back": [int(is_rolled_back(*call, rollbacks)) for call in calls]}
+
+
+def is_rolled_back(label: int, incarnation: int, rollbacks: Rollbacks) -> bool:
+    """Return whether a call with this policy version may have used weights that were lost."""
+    return any(
+        incarnation < restore and _may_exceed(label, version) for restore, version in rollbacks
+    )
 
 
 def _may_exceed(label: int, version: int) -> bool:

@@ -74,6 +74,14 @@ def _add_basics(parser: argparse.ArgumentParser) -> None:
 
 def _add_agent_and_url(group: argparse._ArgumentGroup) -> None:
     _add_shared(group, "--agent")
+    group.add_argument(
+        "--agent-arg",
+        dest="agent_arguments",
+        action="append",
+        type=_parse_name_value,
+        metavar="NAME=VALUE",
+        help="a keyword argument of the agent's function; repeatable",
+    )
     _add_shared(group, "--model", dest="models", action="append")
 
 

@@ -14,9 +14,11 @@ from decimal import Decimal
 from functools import partial
 from numbers import Real
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, get_origin, get_type_hints
 
 import httpx
+import msgspec
 from attrs import field, frozen
 
 from quiesce.participants.gym.protocol.ends import MAX_TURNS, TIMEOUT, RunFailed, describe_timeout
@@ -171,6 +173,46 @@ class TerminalAgent:
             check_choice("sandbox", self.sandbox, SandboxKind)
 
 
+def _function_of(
+    agent: Callable[..., Any] | str, arguments: Mapping[str, str]
+) -> Callable[..., Any]:
+    """Import an agent if it is named, and bind its keyword arguments. Raises ValueError.
+
+    Each text becomes a value of its parameter's annotation, or else of its default's type.
+    """
+    function: Callable[..., Any] = import_object(agent) if isinstance(agent, str) else agent
+    if not arguments:
+        return function
+    signature = inspect.signature(function)
+    try:
+        signature.bind_partial(None, **arguments)
+    except TypeError as error:
+        raise ValueError(f"--agent-arg does not fit {agent}{signature}: {error}.") from None
+    values = {}
+    for name, text in arguments.items():
+        kind = _type_of(function, signature.parameters.get(name))
+        try:
+            values[name] = _parsed(text, kind)
+        except (TypeError, msgspec.MsgspecError) as error:
+            raise ValueError(f"--agent-arg {name}={text} does not fit {agent}: {error}.") from None
+    return partial(function, **values)
+
+
+def _type_of(function: Callable[..., Any], parameter: inspect.Parameter | None) -> Any:
+    if parameter is None:
+        return str
+    if parameter.annotation is not parameter.empty:
+        hints = SimpleNamespace(__annotations__={"value": parameter.annotation})
+        return get_type_hints(hints, getattr(inspect.unwrap(function), "__globals__", {}))["value"]
+    return str if parameter.default in (None, parameter.empty) else type(parameter.default)
+
+
+def _parsed(text: str, kind: Any) -> Any:
+    if (get_origin(kind) or kind) in (list, tuple, set, dict):
+        return msgspec.json.decode(text, type=kind)
+    return msgspec.convert(text, kind, strict=False, dec_hook=lambda other, value: other(value))
+
+
 def _terminal_function(named: Callable[..., Any] | str) -> Callable[..., Any]:
     """Return a terminal agent's function. Raises ValueError if it has the wrong signature."""
     function: Callable[..., Any] = import_object(named) if isinstance(named, str) else named
@@ -184,7 +226,9 @@ def _terminal_function(named: Callable[..., Any] | str) -> Callable[..., Any]:
     return function
 
 
-def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
+def _terminal_loop(
+    agent: TerminalAgent, timeout_s: float | None, arguments: Mapping[str, str]
+) -> Loop:
     """Return the loop that runs a terminal agent, and then its task's verifier if there is one."""
     from quiesce.sandboxes.backends.port import CommandSandbox
     from quiesce.sandboxes.terminal.client import (
@@ -196,7 +240,7 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
     from quiesce.sandboxes.terminal.commands import clean_copy_folders
     from quiesce.sandboxes.terminal.harbor_tasks import FOLDER_FIELD, SEPARATE_FIELD
 
-    function = _terminal_function(agent.function)
+    function = _terminal_function(_function_of(agent.function, arguments))
     clean_copy = clean_copy_folders(agent.clean_copy)
     scoring = scoring_of(agent)
 
@@ -260,7 +304,9 @@ async def _call(function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def loop_of(
-    agent: Callable[..., Any] | str | TerminalAgent, timeout_s: float | None = None
+    agent: Callable[..., Any] | str | TerminalAgent,
+    timeout_s: float | None = None,
+    arguments: Mapping[str, str] = {},
 ) -> Loop:
     """Wrap the user's agent function as the async `loop(task, http)` that `AgentServer` runs.
 
@@ -268,8 +314,8 @@ def loop_of(
     wrong signature.
     """
     if isinstance(agent, TerminalAgent):
-        return _terminal_loop(agent, timeout_s)
-    function = import_object(agent) if isinstance(agent, str) else agent
+        return _terminal_loop(agent, timeout_s, arguments)
+    function = _function_of(agent, arguments)
     takes_client, call = _takes_client(function), partial(_call, function)
 
     async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> Any:

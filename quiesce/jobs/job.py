@@ -29,13 +29,13 @@ from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.fsm.running.timing import now_s
 from quiesce.fsm.tables.job import JOB, JOB_STEP
 from quiesce.fsm.tables.rollout import POLICIES
-from quiesce.jobs.agents import Agent
+from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
 from quiesce.jobs.checks.capacity import Capacity
 from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.checks.token_check import gives_tokens
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.launching.loaded_code import CodeVersion
-from quiesce.jobs.launching.servers import ServerSpec, server_specs
+from quiesce.jobs.launching.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.launching.user_code import WorkerCode
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.checkpoint_state import (
@@ -55,7 +55,9 @@ from quiesce.jobs.playing.controllers import (
     TaskSource,
     TrainingSink,
 )
+from quiesce.jobs.playing.experiment import Experiment, Rescore
 from quiesce.jobs.playing.iterable_tasks import IterableLoader, IterableTasks
+from quiesce.jobs.playing.same_weights import BaseModelCheck, trainer_digest
 from quiesce.jobs.playing.side_rollouts import SideRollouts, saved_history
 from quiesce.jobs.playing.steps import Steps
 from quiesce.jobs.playing.stream import Stream
@@ -85,7 +87,7 @@ from quiesce.replay.thread_clock import ClockKind
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.folder.store import FolderStore
 from quiesce.util.json_values import finite, to_builtins
-from quiesce.util.logs import counted, logger
+from quiesce.util.logs import logger
 from quiesce.util.parsing import check_choice
 
 log = logger("quiesce.job")
@@ -133,8 +135,11 @@ class Job:
         fresh_rollouts: Whether to play the tasks of all saved rollouts again. By default that
             happens if `step` goes back to before the newest checkpoint.
         rescore: Whether to compute the results of saved rollouts again, from the model's recorded
-            replies. "rerun_tools" also executes their tools and steps again. By default they keep
-            their results, marked `old_code` if the code of the agent or of a tool has changed.
+            replies. "rerun_tools" also executes their tools and steps again. By default that
+            happens if the code or the behaviour of the agent has changed.
+        fingerprint: What decides how you train, such as your configuration. Samples from weights
+            that a crash has lost are used only if it is the same. The default is your script's
+            code and its arguments.
         concurrency: The maximum number of training rollouts that play at once.
         workers: How many processes run agents.
         cluster: "ray" runs the servers on the Ray cluster of this node. The head's address, or a
@@ -194,7 +199,8 @@ class Job:
         if_other: IfOther = "raise",
         step: int | None = None,
         fresh_rollouts: bool | None = None,
-        rescore: bool | Literal["rerun_tools"] = False,
+        rescore: Rescore = False,
+        fingerprint: object = None,
         concurrency: int = 256,
         workers: int = 1,
         cluster: RayCluster | str | None = None,
@@ -253,9 +259,10 @@ class Job:
                 "rollout's result, or keep it in a tool.",
                 getattr(participant, "name", participant),
             )
-        rescoring = None
-        if _wants_rescoring(rescore, keep_rollouts):
-            from quiesce.jobs.playing.rescoring import REFUSING_TURNS, JobRescoring
+        _check_rescore(rescore, keep_rollouts)
+
+        def rescoring_specs() -> list[ServerSpec]:
+            from quiesce.jobs.playing.rescoring import REFUSING_TURNS
 
             replay_specs = server_specs(
                 agent=agent,
@@ -271,13 +278,18 @@ class Job:
                 sampling=parameters,
                 clock=clock,
             )
-            rescoring = JobRescoring(
-                self._runtime.root,
-                agent,
-                _with_default_client(replay_specs, model),
-                concurrency=self._concurrency,
-                reruns_tools=rescore == "rerun_tools",
-            )
+            return _with_default_client(replay_specs, model)
+
+        self._experiment = Experiment(
+            folder=self._runtime.root,
+            specs=specs,
+            rescoring_specs=rescoring_specs,
+            has_sandbox=isinstance(agent, CommandAgent | TerminalAgent),
+            is_program=isinstance(agent, CommandAgent),
+            concurrency=self._concurrency,
+            rescore=rescore,
+        )
+        self._base_model = BaseModelCheck(model_urls(model)[0], api_key)
         self._settings = ControllerSettings(
             group_size=group_size,
             policy=POLICIES[on_error],
@@ -289,7 +301,7 @@ class Job:
             max_turns=max_turns,
             checkpoint_step=step,
             code=CodeVersion(code.sources, self._runtime.root),
-            rescore=rescoring,
+            trainer=trainer_digest(fingerprint),
             failed_reward=FailedReward(_finite_or_none("failed_reward", failed_reward)),
             fast_restore=bool(agent_options.get("fast_restore")),
             gives_tokens=partial(gives_tokens, model, api_key),
@@ -389,6 +401,7 @@ class Job:
         began_s = now_s()
         self._running.engine.requested_step = step
         try:
+            await self._base_model.until_checked()
             groups = await source.groups(step, tasks)
             dropped = source.dropped_groups(step)
             await self._running.engine.save_step()
@@ -432,6 +445,7 @@ class Job:
             step = self._step + 1
             began_s = now_s()
             self._running.engine.requested_step = step
+            await self._base_model.until_checked()
             groups = await source.groups(step, count, max_staleness, keep)
             dropped = source.dropped_groups(step)
             if groups or dropped:
@@ -580,6 +594,7 @@ class Job:
         self._runtime.warn_if_version_is_unknown()
         raises = self._settings.policy is POLICIES["retry"]
         record = partial(self._log_step, self._step, is_evaluation=True)
+        await self._base_model.until_checked()
         return await side_rollouts.evaluate(
             tasks, samples, checked_sampling(sampling), raises=raises, record=record
         )
@@ -665,6 +680,8 @@ class Job:
             side_rollouts = SideRollouts(source.rl, self._concurrency, source.row_check)
             stack.push_async_callback(side_rollouts.stop)
             await side_rollouts.start(self._step)
+            if not self._step:
+                await stack.enter_async_context(self._base_model.running(source, side_rollouts))
             await stack.enter_async_context(runtime.writing_ahead(engine, source.rl))
             async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices
@@ -787,6 +804,7 @@ class Job:
             why = "the job goes back" if self._has_gone_back else "fresh_rollouts is set"
             await source.redraw(source.rl.waiting_groups(), why)
         await source.rl.start_doubtful_over(source.rl.ledger.unclaimed())
+        await self._experiment.adopt(source.rl)
         if self._has_gone_back:
             await engine.save_in_turn()  # The next start could not tell that this one went back.
             await self._positions.remove_after(self._step)
@@ -795,14 +813,6 @@ class Job:
         if restored.anchor is not None:
             slow = await source.rl.slow_reasons(source.rl.ledger.unfinished_entries())
             report_restart(runtime.root, self._step, source.rl.ledger, slow)
-        marked = sum(map(source.rl.old_code.is_marked, source.rl.ledger.entries()))
-        if marked and self._settings.rescore is None:
-            log.warning(
-                "The code of the agent or of a tool has changed since %s began. Those whose "
-                "rewards may come from the earlier code are marked old_code. To compute those "
-                "rewards again without calling the model, pass rescore=True.",
-                counted(marked, "saved rollout"),
-            )
 
     async def _saved_steps(self) -> Sequence[int]:
         """Return the steps of the checkpoints that have a snapshot."""
@@ -937,12 +947,11 @@ def _with_default_client(specs: list[ServerSpec], model: str | Sequence[str]) ->
     return [evolve(spec, model_access=client) if spec.kind == "agent" else spec for spec in specs]
 
 
-def _wants_rescoring(rescore: object, keep_rollouts: bool | Archive) -> bool:
+def _check_rescore(rescore: object, keep_rollouts: bool | Archive) -> None:
     if rescore not in (False, True, "rerun_tools"):
         raise ValueError(f'rescore must be True, False or "rerun_tools", not {rescore!r:.80}.')
     if rescore and not keep_rollouts:
         raise ValueError("rescore needs the recorded replies. Leave out keep_rollouts=False.")
-    return bool(rescore)
 
 
 def _stream_tasks(tasks: Iterable[Task], epochs: int | None, if_other: IfOther) -> StreamTasks:

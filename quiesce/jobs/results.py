@@ -199,11 +199,6 @@ class Rollout:
         return bool(self.packed_row.get("uncertain_session_at"))
 
     @property
-    def old_code(self) -> bool:
-        """Whether its result may come from an earlier version of the agent or of a tool."""
-        return bool(self.packed_row.get("old_code"))
-
-    @property
     def clock_lag_s(self) -> int:
         """How far its date was behind the true one at its end, as in a fork or a rescoring."""
         return int(self.packed_row.get("clock_lag_s", 0))

@@ -16,7 +16,6 @@ from quiesce.jobs.checks.model_check import describe_mismatch
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.jobs.lifecycle.runtime import Runtime
-from quiesce.jobs.playing import old_code
 from quiesce.jobs.playing.controllers import (
     ControllerSettings,
     JobController,
@@ -320,7 +319,6 @@ class ResultCollector(ResultSink):
         if index in self._results.finished:
             return
         task = task_text(self._tasks.task(index))
-        rows = list(map(_with_true_digest, rows))
         self._results.add(
             [
                 RolloutResult(
@@ -353,14 +351,6 @@ _COLUMNS = (
     *MARKS,
 )
 _MODEL_NAMES = "model_names"  # The row's own column "model" lists the model of each call.
-
-
-def _with_true_digest(row: Row) -> Row:
-    """Name the earlier code of a restored rollout where results have it, and not in a mark."""
-    columns = dict(row)
-    if digest := columns.pop(old_code.COLUMN, ""):
-        columns["agent_digest"] = digest
-    return columns
 
 
 def _marks_text(row: Row) -> str:

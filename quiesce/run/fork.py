@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quiesce.jobs.launching.local_launcher import LocalLauncher
+from quiesce.jobs.launching.scratch import scratch_servers
 from quiesce.jobs.playing.controllers import (
     ControllerSettings,
     JobController,
     ResultSink,
     TaskSource,
 )
-from quiesce.jobs.playing.rescoring import scratch_servers
 from quiesce.jobs.playing.side_rollouts import SideRollouts, saved_history
 from quiesce.jobs.results import Group
 from quiesce.participants.controller.loader import StepLoader

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from tqdm import tqdm
 
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.launching.scratch import scratch_servers
 from quiesce.jobs.playing.controllers import with_generation
 from quiesce.jobs.playing.rescoring import (
     NO_RECORDING,
@@ -31,7 +32,6 @@ from quiesce.jobs.playing.rescoring import (
     NotRescored,
     Replayer,
     rescored_history,
-    scratch_servers,
 )
 from quiesce.jobs.reporting.scores import DAMAGED
 from quiesce.participants.data_plane.memory import MemoryDataPlane
@@ -147,6 +147,7 @@ class Rescoring:
         self.summary = BatchSummary(earlier.samples, pass_reward, settings.failed_reward)
         self.summary.skipped = tasks.skipped
         self.left = Counter[str]()
+        self._has_old_scores = False
         self._examples: dict[str, str] = {}  # a rollout for each reason
         self._costs: Mapping[str, float] = defaultdict(float)
 
@@ -298,6 +299,7 @@ class Rescoring:
 
     def _keep(self, row: RolloutResult, why: NotRescored) -> RolloutResult:
         self.left[why.reason] += 1
+        self._has_old_scores |= not row.failed
         self._examples.setdefault(why.reason, f"{row.id}. {why.detail:.300}".rstrip())
         return row
 
@@ -375,7 +377,7 @@ class Rescoring:
         results.replace(draft)
         self.summary.write_chosen(self._folder)
         self.summary.write(self._folder, self._costs)
-        if not self.left:
+        if not self._has_old_scores:
             generation = {name: getattr(self._earlier, name) for name in GENERATION_SETTINGS}
             evolve(self._settings, **generation).write(self._folder)
         else:

@@ -17,8 +17,8 @@ from quiesce.jobs.errors import JobError
 from quiesce.jobs.reporting.scores import DAMAGED
 from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.merge import join_names
-from quiesce.run.rollout_result import PROVENANCE, RolloutResult
-from quiesce.run.summary import BatchSummary, printed
+from quiesce.run.rollout_result import RolloutResult
+from quiesce.run.summary import BatchSummary
 from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.upgrade import upgraded
 from quiesce.storage.upgrade.records import result_lacks_columns
@@ -213,18 +213,8 @@ class ResultsFile:
             self._lacks_columns = False
         data = encoded(results)
         self._file.append(data)
-        unmixed = [column for column in PROVENANCE if len(self.summary.known_values(column)) < 2]
         self._count(data, results)
         self._retried_at.pop(index, None)
-        for column in unmixed:
-            if len(values := self.summary.known_values(column)) > 1:
-                log.warning(
-                    "The score now mixes rollouts that differ in their %s: %s. The column %s tells "
-                    "them apart. If you did not intend that, use another --out.",
-                    PROVENANCE[column][1],
-                    " and ".join(map(printed, values)),
-                    column,
-                )
 
     def move_a_reward_to_the_start(self) -> None:
         """Move the first task with a reward to the top, if it is too far down in the file.

@@ -11,6 +11,7 @@ import hashlib
 import json
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 
 from quiesce.engine.engine import Engine
@@ -22,6 +23,7 @@ from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.playing.experiment import Experiment
 from quiesce.jobs.reporting.notices import describe_slow
 from quiesce.participants.gym.protocol import forecast
 from quiesce.run import results_file
@@ -30,6 +32,7 @@ from quiesce.run.collector import ResultCollector
 from quiesce.run.console import Console, open_console
 from quiesce.run.progress import StatusLine
 from quiesce.run.results_file import ResultsFile
+from quiesce.run.same_experiment import check_results, check_settings
 from quiesce.run.saved_files import FOLDER_ID_FILE, SavedFiles
 from quiesce.run.selection import ChosenTasks, TaskSelection, line_of
 from quiesce.run.settings import BatchSettings
@@ -167,7 +170,6 @@ class BatchRun:
         self._capacity = settings.capacity(concurrency, workers, is_local=not cluster)
         self._console: Console | None = None
         self._errors = AgentErrors()
-        self._agent_digest = ""
         self._misread = MisreadTasks()
         self.has_opened_results = False
 
@@ -231,14 +233,8 @@ class BatchRun:
 
     def lines(self) -> Iterator[str]:
         """Yield what is printed at the end of the run."""
-        stale = self.summary.scored_by_other_code(self._agent_digest)
-        for line in self.summary.lines(self.costs, with_score=stale < self.summary.rollouts):
+        for line in self.summary.lines(self.costs):
             yield without_secrets(line, [self._settings.api_key()])
-        if stale:
-            yield (
-                f"OLD CODE     has scored {counted(stale, 'rollout')}, and has changed since; add "
-                "--rescore to score them again without calling the model"
-            )
         yield from self._errors.lines()
         yield from self._misread.lines(self.folder / results_file.RESULTS_FILE)
 
@@ -256,15 +252,15 @@ class BatchRun:
         )
         logged = [self._saved_files] if self._saved_files else []
         engine = await self._runtime.open(collector.rl, logged=logged)
-        self._settings.write(self.folder)
+        if BatchSettings.read(self.folder) is None:
+            self._settings.write(self.folder)
         await self._runtime.launcher.start()
         self._show(scan.describe())
         await self._restore(engine)
-        self._agent_digest = collector.code.digest
         if self._saved_files is not None and await to_daemon(self._saved_files.install):
             self._check_folder()
-            self._settings.write(self.folder)
         self._announce_long_read()
+        await self._continue_experiment(collector.rl)
         results = await to_daemon(
             lambda: ResultsFile(self.folder, self.summary, retry_failed=self._retry_failed)
         )
@@ -360,13 +356,24 @@ class BatchRun:
                 f"{self.folder} has {earlier.samples} samples of each task, and that number "
                 f"cannot change. Pass --samples {earlier.samples}, or use another --out."
             )
-        changes = self._settings.changes_since(earlier)
-        if changes and (self.folder / results_file.RESULTS_FILE).exists():
-            log.warning(
-                "Earlier results were made with other settings: %s. They are kept, and the "
-                "remaining tasks use the new settings. Use another --out to avoid mixing them.",
-                "; ".join(changes),
-            )
+
+    async def _continue_experiment(self, rl: JobController) -> None:
+        """Raise JobError if new results would not measure the same as those in the folder."""
+        settings = self._settings
+        retries = self._retry_failed
+        if earlier := BatchSettings.read(self.folder):
+            await check_settings(self.folder, rl, earlier, settings, retries=retries)
+        experiment = Experiment(
+            folder=self.folder,
+            specs=self._runtime.specs,
+            rescoring_specs=partial(settings.specs, 1, rescores=True),
+            has_sandbox=settings.has_sandbox,
+            is_program=settings.command is not None,
+            concurrency=self._concurrency,
+        )
+        await check_results(experiment, rl, retries=retries)
+        settings.write(self.folder)
+        await experiment.adopt(rl)
 
     def _count_begun_by_others(self, finished: Collection[int], begun: Collection[int]) -> int:
         """Return how many unfinished tasks this run plays although they are not chosen."""

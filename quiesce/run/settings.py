@@ -54,6 +54,7 @@ class BatchSettings:
     trained_models: tuple[str, ...] = ()
     sampling: dict[str, float] = field(factory=dict)
     agent: str | None = None
+    agent_arguments: dict[str, str] = field(factory=dict)
     tools: dict[str, str] = field(factory=dict)
     tool_modes: dict[str, str] = field(factory=dict)
     forkable: tuple[str, ...] = ()
@@ -103,7 +104,7 @@ class BatchSettings:
             policy_options={
                 "tokens": tokens, "model_name": self.model_name, "_refuses_turns": rescores
             },
-            waits_for_start=False,
+            waits_for_start=False, agent_arguments=self.agent_arguments,
         )  # fmt: skip
         if self.command is None and self.openai_base_url is None and self._has_other_server():
             raise ValueError(
@@ -202,18 +203,6 @@ class BatchSettings:
         except ValueError as error:
             raise JobError(f"Cannot read {folder / FILE}: {error}. Use another folder.") from None
 
-    def changes_since(self, earlier: BatchSettings) -> list[str]:
-        """Describe each setting that differs from `earlier`, with its old and new value."""
-        before = asdict(earlier._without_secrets())
-        now = asdict(self._without_secrets())
-        names = [
-            name
-            for name in now
-            if name not in ("moved", "failed_reward", "private_paths")  # These change no rollout.
-            if msgspec.to_builtins(now[name]) != msgspec.to_builtins(before[name])
-        ]
-        return [f"{name} was {before[name]!r}, and is now {now[name]!r}" for name in names]
-
     def _without_secrets(self) -> BatchSettings:
         """Return a copy with credentials in URLs and the values of environment variables masked."""
         return evolve(
@@ -257,6 +246,8 @@ class BatchSettings:
                 forkable=SANDBOX in self.forkable, clean_copy=self.clean_copy,
                 reward_key=self.reward_key, verifier_error_reward=self.verifier_error_reward,
             )  # fmt: skip
+        if self.agent_arguments:
+            raise ValueError("--agent-arg applies only to --agent. Write it into the --command.")
         if not self.has_sandbox:
             raise ValueError(
                 "--command needs --image, a folder of initial files or a container image."

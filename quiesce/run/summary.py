@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quiesce.jobs.launching.user_code import is_same_code
 from quiesce.jobs.reporting.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
 from quiesce.run.rollout_result import PROVENANCE, RolloutResult
 from quiesce.storage.disk.line_file import write_atomically
@@ -125,10 +124,6 @@ class BatchSummary:
         """Return the values of a provenance column. The lines of an earlier release have none."""
         return list(filter(None, self.provenance[column]))
 
-    def scored_by_other_code(self, digest: str) -> int:
-        counts = self.provenance["agent_digest"]
-        return sum(counts[it] for it in counts.keys() - {OTHERS} if not is_same_code(it, digest))
-
     def _count_named_rewards(self, result: RolloutResult) -> None:
         named = result.verifier_field("rewards")
         if not isinstance(named, dict):
@@ -229,7 +224,7 @@ class BatchSummary:
         draft.write_text(json.dumps(self.facts(costs), indent=2) + "\n")
         draft.replace(folder / SUMMARY_FILE)
 
-    def lines(self, costs: Mapping[str, float], *, with_score: bool = True) -> Iterator[str]:
+    def lines(self, costs: Mapping[str, float]) -> Iterator[str]:
         """Yield the lines of the summary that is printed at the end of a run."""
         yield f"tasks        {self.tasks:,} ({self.rollouts:,} rollouts, {self.failed:,} failed)"
         if self.skipped:
@@ -239,8 +234,7 @@ class BatchSummary:
             )
         if self.not_chosen:
             yield f"not chosen   {self.not_chosen:,} more tasks have results, but are not scored"
-        if with_score:
-            yield from self._score_lines()
+        yield from self._score_lines()
         yield from self._provenance_lines()
         tokens = f"{self.prompt_tokens:,} prompt, {self.generated_tokens:,} generated"
         has_counts = self.prompt_tokens or self.generated_tokens or not self.turns
@@ -327,7 +321,7 @@ class BatchSummary:
                 shown = counts.most_common(SHOWN_VALUES)
                 values = "; ".join(f"{printed(value)} in {count:,}" for value, count in shown)
                 more = ", and more" if len(counts) > len(shown) else ""
-                yield f"{label:<12} MIXED: {values} rollouts{more}"
+                yield f"{label:<12} {values} rollouts{more}"
 
 
 def printed(value: str) -> str:

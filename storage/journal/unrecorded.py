@@ -73,3 +73,8 @@ def side_effect(actions: Iterable[Unrecorded]) -> str | None:
     """Return the first action whose effect may outlive a crash and then be repeated, if any."""
     in_memory = EVENT, STEP_CHANGE, *_HARMLESS
     return next((each.what for each in actions if each.kind not in in_memory), None)
+
+
+def can_replay_finished(actions: Sequence[Unrecorded]) -> bool:
+    """Return whether a finished rollout can be replayed without effects, and without its steps."""
+    return not side_effect(actions) and all(each.kind != STEP_CHANGE for each in actions)

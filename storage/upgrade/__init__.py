@@ -30,6 +30,7 @@ CONVERSIONS: Mapping[str, Mapping[str, Callable[[Any], Any]]] = {
         "0.1.0": records.archived_rollout_with_prompts,
         "0.4.0": records.archived_rollout_in_version_3,
     },
+    "controller's records": {"0.4.0": records.controller_records_with_rescored},
     "journal": {"0.1.0": records.journal_with_kind},
     "ledger entry": {"0.2.0": records.ledger_entry_with_discards},
     "logged step": {"0.3.0": records.logged_step_with_marks},

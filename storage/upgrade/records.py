@@ -182,3 +182,19 @@ def end_of_result(status: str, error: str) -> str:
     if status == "ok":
         return "result"
     return "lost" if error.startswith("Given up: ") else "failed"
+
+
+def controller_records_with_rescored(saved: Plain) -> Plain:
+    """Turn the marks `old_code` into a change of the code, so that their rollouts are rescored."""
+    if "old_code" not in saved:
+        return saved
+    others = {name: records for name, records in saved.items() if name != "old_code"}
+    marks = list(saved["old_code"])
+    digests = {mark.get(key) for mark in marks for key in ("scored_by", "tools_by")}
+    rescored = [
+        {key: mark[key] for key in ("rollout", "lineage", "recording")}
+        | {"columns": mark["rescored"]}
+        for mark in marks
+        if mark.get("rescored")
+    ]
+    return others | {"code": [*saved.get("code", ()), *filter(None, digests)], "rescored": rescored}

@@ -27,5 +27,5 @@ async def test_the_table_has_exactly_the_columns_of_a_row(root):
     first_cells = " ".join(re.findall(r"(?m)^\| (`.*?) \|", table))
     of_jobs = Rollout.of(row, {}).row
     assert sorted(re.findall(r"`(\w+)`", first_cells)) == sorted(
-        [*of_jobs, "masked", "discarded_finish_reason", "old_code", "result_pickle"]
+        [*of_jobs, "masked", "discarded_finish_reason", "result_pickle"]
     )

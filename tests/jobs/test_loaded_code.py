@@ -157,7 +157,7 @@ import json, os, sys, quiesce
 name, options = json.loads(sys.argv[1])
 with quiesce.BlockingJob("job", agent="agent:run", model=os.environ["MODEL"], **options) as job:
     [[one]] = job.play(1, [{"name": name}])
-    print(json.dumps([one.reward, one.old_code]))
+    print(one.reward)
 """
 
 
@@ -167,7 +167,7 @@ def write_grader(folder, factor):
 
 
 @pytest.mark.parametrize("name", ["finished", "killed"])
-def test_a_job_marks_the_rewards_of_a_grader_that_it_had_loaded(tmp_path, model, name):
+def test_a_job_replaces_the_rewards_of_a_grader_that_it_had_loaded(tmp_path, model, name):
     def start(factor, **options):
         write_grader(tmp_path, factor)
         arguments = json.dumps([name, options])
@@ -187,9 +187,8 @@ def test_a_job_marks_the_rewards_of_a_grader_that_it_had_loaded(tmp_path, model,
             finish(process)
         model.release()
     else:
-        assert train(1) == train(1) == [1, False]
-    assert train(10) == [1, True]
-    assert train(10, rescore="rerun_tools") == [10, False]
+        assert train(1) == train(1) == 1
+    assert train(10) == 10
 
 
 def test_the_list_reaches_another_machine_through_the_bucket(tmp_path, model, monkeypatch):

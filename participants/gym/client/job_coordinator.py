@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import cycle, filterfalse
 
 import httpx
@@ -20,7 +20,7 @@ from quiesce.participants.gym.client.client import (
 from quiesce.participants.gym.client.failover import LoggedSessions
 from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.health import CHECK_TIMEOUT_S
-from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol import recovery, replays, wire
 
 COMPARE_TIMEOUT_S = 0.5
 BACKLOG_TIMEOUT_S = 20.0
@@ -110,6 +110,17 @@ class JobCoordinator(GymCoordinator):
         """Send a server lines of the log that its next run needs. That run reports any outage."""
         with contextlib.suppress(Unavailable):
             await self._failover.send_logged(self._client.servers[server], recovery.Logged(lines))
+
+    async def replay(
+        self, server: str, rollouts: Sequence[wire.Partner], timeout_s: float
+    ) -> Mapping[str, str]:
+        """Return how these finished rollouts end in a replay that sends nothing. Raises Refused."""
+        message = replays.Replay(tuple(rollouts))
+        target = self._client.servers[server]
+        response = await self._client.post(
+            target, replays.ROUTE, message, replays.Outcomes, timeout_s
+        )
+        return response.by_rollout
 
     async def restore_logged_sessions(self) -> None:
         """Have the servers stage their logged sessions, for the restore that holds them (F14.7)."""

@@ -14,6 +14,7 @@ class SubmittingJob(Job):
 
     async def begin(self, step: int, recipe: str, *, is_fresh: bool | None) -> SideRollouts:
         """Return where to submit groups. By default, saved ones stay unless the job went back."""
+        await self._base_model.until_checked()
         await self.move_to(step)
         groups = self._running.side_rollouts
         groups.recipe = recipe

@@ -89,7 +89,9 @@ class JobManager(AgentLoopManagerTQ):  # type: ignore[misc]
         is_separate = settings.mode == "separate_async"
         servers = trainer.standalone_server_manager if is_separate else trainer.llm_server_manager
         urls = [f"http://{address}/v1" for address in servers.get_addresses()]
-        job = BlockingSubmittingJob(model=urls, step=trainer.global_steps, **settings.job_options)
+        # The command line of a Ray actor differs at each start.
+        options = {"fingerprint": settings.recipe, **settings.job_options}
+        job = BlockingSubmittingJob(model=urls, step=trainer.global_steps, **options)
         with job, contextlib.ExitStack() as hold:
             self._training = _Training(trainer, job, hold, settings, self.agent_loop_workers)
             try:

@@ -161,6 +161,7 @@ class ServerSpec:
         model_access: How the clients in that process get the model's key, if they should.
         masked_key: The model's key, to mask in results and errors.
         state: What the job's saves must do about its state.
+        hosts_tool: Whether it runs the app of a user's tool.
         uses_sandboxes: Whether the supervisor should import the code of sandboxes for it.
         private_paths: What its sandboxes must not see, besides the server's own root.
     """
@@ -172,6 +173,7 @@ class ServerSpec:
     model_access: ModelAccess | DefaultClient | None = field(default=None, hash=False)
     masked_key: str | None = field(default=None, repr=False)
     state: KeptState = KeptState.LOGGED
+    hosts_tool: bool = False
     uses_sandboxes: bool = False
     private_paths: tuple[Path, ...] = ()
 
@@ -223,11 +225,13 @@ def server_specs(
     waits_for_start: bool = True,
     max_masked: int = 0,
     clock: ClockKind = "active",
+    agent_arguments: Mapping[str, str] = {},
 ) -> list[ServerSpec]:
     """Return the servers of a job. Raises ValueError.
 
     `timeout_s` limits each rollout. `waits_for_start` says whether calls wait for a model that has
-    never answered. The other arguments are those of `Job`.
+    never answered. `agent_arguments` are keyword arguments for its function, as they were typed.
+    The other arguments are those of `Job`.
     """
     bearer(api_key, "the API key")
     models, named = model_urls(model), named_tools(tools)
@@ -291,7 +295,8 @@ def server_specs(
         is_shared = tool.isolation == "shared" and tool.codec is not None
         state = KeptState.SHARED if is_shared else KeptState.LOGGED
         for number in range(tool.replicas):
-            specs.append(ServerSpec("resource", f"{name}/{number}", builder, state=state))
+            spec = ServerSpec("resource", f"{name}/{number}", builder, state=state)
+            specs.append(evolve(spec, hosts_tool=tool.app is not None))
             urls[f"{name}/{number}"] = tool.url or f"http://{name}"
     irreversible = {
         name
@@ -311,6 +316,7 @@ def server_specs(
     builder = dumps(
         _Agent(
             agent=agent,
+            arguments=agent_arguments,
             urls=urls,
             options=agent_options,
             timeout_s=timeout_s,
@@ -519,6 +525,7 @@ class _Agent:
     """
 
     agent: Agent
+    arguments: Mapping[str, str]
     urls: Mapping[str, str]
     options: Mapping[str, Any]
     timeout_s: float | None
@@ -586,7 +593,7 @@ class _Agent:
                 max_blocked_s[tool] = max(max_blocked_s.get(tool, 0.0), MAX_STALL_S)
             settings = AgentSettings(
                 name=name,
-                loop=loop_of(self.agent, self.timeout_s),
+                loop=loop_of(self.agent, self.timeout_s, self.arguments),
                 holds_images=True,
                 supervision=context.supervision,
                 max_blocked_s=max_blocked_s,

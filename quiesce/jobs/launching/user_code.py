@@ -86,6 +86,14 @@ class WorkerCode:
         self.sources.add_modules(sorted(modules - {MAIN, ""}))
 
 
+def script_sources() -> Sources:
+    """Return the main script, and the user's modules that it can import."""
+    sources = Sources()
+    if _script():
+        sources.add_entry_point(_script())
+    return sources
+
+
 def _script() -> str:
     """Return the path of the main script, or "" if it has none."""
     path = str(getattr(sys.modules[MAIN], "__file__", ""))

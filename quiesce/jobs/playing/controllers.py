@@ -33,8 +33,8 @@ from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.jobs.playing.finished_journals import FinishedJournals
 from quiesce.jobs.playing.ledger_log import LedgerLog
 from quiesce.jobs.playing.logged_journals import LoggedJournals
-from quiesce.jobs.playing.old_code import OldCode
 from quiesce.jobs.playing.pacing import Pacer
+from quiesce.jobs.playing.rescored import RescoredResults
 from quiesce.jobs.playing.sent_mark import SentMark
 from quiesce.jobs.playing.start_overs import start_over_with_replies
 from quiesce.jobs.reporting.discards import Discards
@@ -62,7 +62,11 @@ from quiesce.participants.controller.restoring import (
 from quiesce.participants.controller.results import Assemble, end_columns
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import Task
-from quiesce.participants.controller.training_rows import keys_by_rollout
+from quiesce.participants.controller.training_rows import (
+    is_rolled_back,
+    keys_by_rollout,
+    with_rolled_back,
+)
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import PackedRow, get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane, Row
@@ -73,9 +77,11 @@ from quiesce.participants.gym.protocol.log_keys import SlowReason
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason, error_in
 from quiesce.participants.histories.archive import RolloutArchive
+from quiesce.participants.histories.archive_format import Depth
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.values import encode_task
+from quiesce.storage.upgrade import upgraded
 from quiesce.storage.upgrade.records import DOUBT_MARKS
 from quiesce.util import strict
 from quiesce.util.daemons import to_daemon
@@ -98,7 +104,7 @@ class ControllerSettings:
         checkpoint_step: The step of the trainer's checkpoint, if the trainer has said so. It is
             ahead of the snapshot after a crash between the two.
         code: The version of the agent's code. Snapshots record it too.
-        rescore: Gives new results to the restored rollouts, before any row is read.
+        trainer: The digest of the trainer, which alone may train on weights that it has lost.
         fast_restore: Whether the workers give restored rollouts their replies at once.
         gives_tokens: Finds out whether the server of this model returns what training needs.
     """
@@ -114,7 +120,7 @@ class ControllerSettings:
     max_turns: int | None = None
     checkpoint_step: int | None = None
     code: CodeVersion | None = None
-    rescore: Callable[[JobController], Awaitable[None]] | None = None
+    trainer: str = ""
     failed_reward: FailedReward = field(factory=FailedReward)
     fast_restore: bool = False
     gives_tokens: Callable[[str], Awaitable[bool | None]] | None = None
@@ -300,6 +306,9 @@ class JobController(RlController):
 
     Attributes:
         going_back_to: A result of `position`, which the restore loads in place of the snapshot.
+        has_other_code: Whether the restored rollouts are from other code of the agent or a tool.
+        has_other_trainer: Whether a trainer with another fingerprint has saved them.
+        base_models: The digests of the models that were served before the first checkpoint.
     """
 
     def __init__(
@@ -328,7 +337,10 @@ class JobController(RlController):
         self.going_back_to: Records | None = None
         self.failed_reward = settings.failed_reward
         self.discards = Discards({})
-        self.old_code = OldCode(settings.code, {})
+        self.rescored = RescoredResults({})
+        self.has_other_code = False
+        self.has_other_trainer = False
+        self.base_models: Sequence[str] = ()
         if settings.archive is not None:
             self._archive = RolloutArchive(settings.archive, waits=True)
         self.archive = self._archive
@@ -531,9 +543,9 @@ class JobController(RlController):
                 self.costs.started_over(wire.STUCK, len(lost), await count_tokens(self.plane, lost))
 
     async def _start_over_with_replies(
-        self, entry: LedgerEntry, reason: str, *, counted: bool = False
-    ) -> bool:
-        """Start a rollout over with its group, and return False if its run has been replaced.
+        self, entry: LedgerEntry, reason: str, *, counted: bool = False, with_group: bool = True
+    ) -> list[str]:
+        """Start a rollout over with its group. Return their ids, or none if its run was replaced.
 
         Alone it might call a judge, or wait in memory, for siblings that are past that point.
         """
@@ -542,8 +554,8 @@ class JobController(RlController):
         async with self._starting_over, self.mutation("start_over") as permit:
             now = self.ledger.get(name)
             if now is None or now.is_closed or now.attempt_index != entry.attempt_index:
-                return False
-            members = self._members(now)
+                return []
+            members = self._members(now) if with_group else [now]
             finished = [member.rollout_id for member in members if member.needs_row]
             await self._source.to_play_again(self, finished)  # Only their rows may have the task.
             names = [member.rollout_id for member in members]
@@ -554,9 +566,9 @@ class JobController(RlController):
                 names,
                 reason,
                 blamed=name if counted else "",
-                history_of=self._history_of,
+                history_of=self.history_of,
             )
-            self.old_code.forget(names)
+            self.rescored.forget(names)
             for member in members:
                 other = member.rollout_id
                 self._journals.lacking_changes.discard((other, member.lineage))
@@ -564,15 +576,33 @@ class JobController(RlController):
                     self._restored_runs[other] += 1
                 if limit := self._waits_for_reply.pop(other, None):
                     limit.reschedule(0.0)
-        return True
+        return [it.rollout_id for it in members if not it.starts_fresh]
 
-    async def _history_of(self, entry: LedgerEntry) -> History | None:
+    async def start_restored_over(
+        self, entries: Iterable[LedgerEntry], reason: str, *, with_groups: bool
+    ) -> set[str]:
+        """Start these rollouts over with their logged replies, and return all that it has hit."""
+        names: set[str] = set()
+        for entry in entries:
+            names.update(await self._start_over_with_replies(entry, reason, with_group=with_groups))
+        return names
+
+    def result_row(self, reply: RunReply) -> Row:
+        """Return the row that this reply would get, without any tokens. Raises ValueError."""
+        return self._sink.assemble((), reply)
+
+    def has_result(self, entry: LedgerEntry) -> bool:
+        """Return whether a rollout has ended, even if only the log knows that yet."""
+        return entry.needs_row or bool(self._journals and self._journals.has_result(entry))
+
+    async def history_of(self, entry: LedgerEntry, depth: Depth = "rows") -> History | None:
+        """Return a rollout's newest history, from the log or the archive, if it is intact."""
         if entry.unfinished and self._journals is not None:
             return await self._journals.history_of(entry)
         if self.finished_journals is None or entry.reason == MASKED:
             return None
-        recording = self.old_code.recording_of(entry)
-        return await to_daemon(self.finished_journals.history_of, recording, self.ledger)
+        recording = self.rescored.recording_of(entry)
+        return await to_daemon(self.finished_journals.history_of, recording, self.ledger, depth)
 
     async def start_doubtful_over(self, entries: Iterable[LedgerEntry]) -> None:
         """Start the groups over in which one of these restored rollouts may be wrong."""
@@ -585,7 +615,7 @@ class JobController(RlController):
         rows = {row["rollout"]: row for row in stored}
         groups = Counter[str]()
         for entry in begun:
-            row = self.old_code.current_row(entry, rows.get(entry.rollout_id, {}))
+            row = self.rescored.current_row(entry, rows.get(entry.rollout_id, {}))
             if any(map(row.get, columns)) or await journals.is_doubtful(entry):
                 reason = DOUBTFUL
             elif (entry.rollout_id, entry.lineage) in journals.lacking_changes:
@@ -610,7 +640,6 @@ class JobController(RlController):
 
     def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
         columns = {**super()._extra_columns(entry, reply), **end_columns(reply, entry)}
-        self.old_code.note_finished(entry, reply)
         if reasons := self.discards.finish_reasons(entry):
             columns[DISCARDED_REASONS] = json.dumps(reasons)
         return {**columns, **self._source.columns(entry)}
@@ -629,7 +658,14 @@ class JobController(RlController):
     def state(self) -> RlCut:
         cut = super().state()
         records = {**cut.records, **self.discards.records(self.ledger)}
-        records |= self.old_code.records(self.ledger)
+        records |= self.rescored.records(self.ledger)
+        if (code := self.settings.code) is not None:
+            records["code"] = [code.digest]
+            records |= {"loaded_code": code.records} if code.records else {}
+        if self.settings.trainer:
+            records["trainer"] = [self.settings.trainer]
+        if self.base_models:
+            records["base_models"] = list(self.base_models)
         if self.settings.sampling:
             records["sampling"] = [self.settings.sampling]
         if self.settings.max_turns:
@@ -685,7 +721,7 @@ class JobController(RlController):
         await self._sink.before_drop(group, reason)
         members = [entry.rollout_id for entry in self.ledger.group(group)]
         await super().drop(group, reason, put_back=put_back)
-        self.old_code.forget(members)  # `quiesce run` uses their ids again.
+        self.rescored.forget(members)  # `quiesce run` uses their ids again.
 
     def _note_drop(self, prompt: int, reason: str) -> None:
         self._sink.on_drop(prompt, reason)
@@ -742,24 +778,18 @@ class JobController(RlController):
             )
 
     async def packed_rows(self, step: int) -> dict[str, PackedRow]:
-        await self.rescore()
         async with self._repairing():
             return await super().packed_rows(step)
 
     async def read_rows(self, keys: Iterable[str]) -> dict[str, PackedRow]:
         """Return training rows that no step has claimed."""
         keys = list(keys)
-        await self.rescore()
         async with self._repairing():
             return await self._training_rows(keys)
 
-    async def rescore(self) -> None:
-        if self.settings.rescore is not None:
-            await self.settings.rescore(self)
-
     async def _training_rows(self, keys: Iterable[str]) -> dict[str, PackedRow]:
         rows = (await super()._training_rows(keys)).items()
-        return {key: self.old_code.current_row(self.ledger.get(key), row) for key, row in rows}
+        return {key: self.rescored.current_row(self.ledger.get(key), row) for key, row in rows}
 
     @contextlib.asynccontextmanager
     async def _repairing(self) -> AsyncIterator[None]:
@@ -820,7 +850,7 @@ class JobController(RlController):
         return loaded
 
     async def _load_records(self, state: Records | None, found: Found | None) -> Loaded:
-        saved = state or {}
+        saved = upgraded("controller's records", state or {})
         ours = self._source.kind
         if saved.get("loader") and (kind := SourceKind.decode(saved["loader"][0])) != ours:
             raise OtherDataSet(
@@ -835,17 +865,18 @@ class JobController(RlController):
         discards = Discards(saved)
         if self.settings.code is not None:
             await to_daemon(self.settings.code.compare, saved.get("loaded_code", ()))
-        old_code = OldCode(self.settings.code, saved)
+        rescored = RescoredResults(saved)
         own_anchor = found.anchor_step if found else None
         with self._source.loading(self, saved, found):
             if found is not None and self.settings.checkpoint_step is not None:
                 found = evolve(found, anchor_step=self.settings.checkpoint_step)
             loaded = await self._load_with_journals(state, found)
-        self.old_code = old_code
-        entries = self.ledger.unfinished_entries()
-        journals = self._journals
-        with_results = {it.rollout_id for it in entries if journals and journals.has_result(it)}
-        old_code.note_restored(self.ledger, with_results, rescores=bool(self.settings.rescore))
+        self.rescored = rescored
+        # An earlier release has saved no digest, and that is no change.
+        code = self.settings.code
+        self.has_other_code = code is not None and _differs(saved.get("code", ()), code.digest)
+        self.has_other_trainer = _differs(saved.get("trainer", ()), self.settings.trainer)
+        self.base_models = list(saved.get("base_models", ()))
         [self.failed_reward.lowest] = saved.get("lowest_reward", [0.0])
         self.discards = discards
         if sampling != self.settings.sampling or max_turns != self.settings.max_turns:
@@ -888,6 +919,30 @@ class JobController(RlController):
             yield self.waiting_groups(), "sampling has changed"
         if self._saved_max_turns != self.settings.max_turns:
             yield self.waiting_groups(), "max_turns has changed"
+        if self.has_other_trainer:
+            why = "a trainer with another fingerprint has sampled them on weights that are lost"
+            yield await self._with_lost_weights(self.waiting_groups()), why
+
+    async def _with_lost_weights(self, groups: Sequence[str]) -> list[str]:
+        """Return those of the groups that have a turn from weights that a restore has lost."""
+        names = [entry.rollout_id for group in groups for entry in self.ledger.group(group)]
+        calls = keys_by_rollout(await capture_keys(self.plane), names)
+
+        async def has_lost_turn(entry: LedgerEntry) -> bool:
+            if entry.needs_row:
+                [row] = (await get_packed(self.plane, TRAIN, [entry.row_key])).values()
+                return any(with_rolled_back(row, self.rollbacks).get("rolled_back", ()))
+            rows = (await get_packed(self.plane, CAPTURE, calls[entry.rollout_id])).values()
+            labels = ((it.get("policy_version", 0), it.get("incarnation", 0)) for it in rows)
+            return any(is_rolled_back(*label, self.rollbacks) for label in labels)
+
+        async def has_lost_weights(group: str) -> bool:
+            try:
+                return any([await has_lost_turn(entry) for entry in self.ledger.group(group)])
+            except (KeyError, OSError):  # Its rows are damaged.
+                return True
+
+        return [group for group in groups if await has_lost_weights(group)]
 
     async def _has_other_models(self) -> bool:
         keys = [entry.row_key for entry in self.ledger.entries() if entry.state == "sealed"]
@@ -902,6 +957,10 @@ class JobController(RlController):
         if isinstance(self.plane, LogDataPlane):  # Its rows may not fit into memory.
             return await self.plane.get_texts(partition, keys, *names)
         return (await get_packed(self.plane, partition, keys)).values()
+
+
+def _differs(saved: Iterable[str], digest: str) -> bool:
+    return any(other != digest for other in saved)
 
 
 def _has_finished_beside(other: LedgerEntry, entry: LedgerEntry) -> bool:

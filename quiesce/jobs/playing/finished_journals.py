@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import threading
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -47,12 +47,31 @@ class FinishedJournals:
                     journals[entry.rollout_id] = json.loads(text)
         return journals
 
-    def history_of(self, entry: LedgerEntry, in_ledger: Container[str]) -> History | None:
-        """Return a rollout's history with its token rows, if it is intact. It blocks."""
+    def history_of(
+        self, entry: LedgerEntry, in_ledger: Container[str], depth: Depth
+    ) -> History | None:
+        """Return a rollout's history, if it is intact. It blocks."""
         with self._lock, contextlib.suppress(OSError):
             for _, line in self._find([entry], in_ledger):
-                return self._history_in(line, entry, "rows")
+                return self._history_in(line, entry, depth)
         return None
+
+    def newest(
+        self, rollout_ids: Collection[str], is_wanted: Callable[[History], bool]
+    ) -> dict[str, History]:
+        """Return the newest wanted history of each of these rollouts that has one. It blocks."""
+        found: dict[str, History] = {}
+        with contextlib.suppress(OSError):
+            for file in reversed(archive_files.files_in(self._folder)):
+                with file.open("rb") as opened:
+                    lines = archive_files.parse_lines(opened, file, lambda _: None)
+                    own = [line for line in lines if line.head.rollout_id in rollout_ids]
+                for history in filter(None, map(self._decode, reversed(own))):
+                    if is_wanted(history):
+                        found.setdefault(history.rollout_id, history)
+                if len(found) == len(rollout_ids):
+                    break
+        return found
 
     def _find(
         self, entries: Sequence[LedgerEntry], in_ledger: Container[str]
@@ -79,6 +98,10 @@ class FinishedJournals:
         return lines
 
     def _history_in(self, line: ArchivedLine, entry: LedgerEntry, depth: Depth) -> History | None:
+        history = self._decode(line, depth)
+        return history if history and result_digest_of(history) == entry.result_digest else None
+
+    def _decode(self, line: ArchivedLine, depth: Depth = "journal") -> History | None:
         data, source = archive_files.read_line(line)
         if self._root_key is not None and not is_signed(data, self._root_key):
             return None
@@ -86,8 +109,7 @@ class FinishedJournals:
             history = decode_line(data, source, depth).history
         except ValueError:
             return None
-        has_result = result_digest_of(history) == entry.result_digest
-        return history if has_result and history.journal != NO_JOURNAL else None
+        return history if history.journal != NO_JOURNAL else None
 
 
 def result_digest_of(history: History) -> str:

@@ -129,11 +129,12 @@ class LoggedJournals:
             records = list(map(json.loads, (await self._plane.journal_text(lines)).split("\n")))
             if (result := read_logged_result(records)) is None:
                 record = read_logged_run(records, entry.rollout_id).record()
-            else:  # It may have no journal, but always has its marks.
-                marks = (Resumption(kind, result.reply.turns) for kind in result.reply.resumptions)
-                record = History.of_reply(result.reply).journal
-                record = evolve(record, resumptions=record.resumptions or tuple(marks))
-            return History(rollout_id=entry.rollout_id, journal=record)
+                return History(rollout_id=entry.rollout_id, journal=record)
+            # It may have no journal, but always has its marks.
+            marks = (Resumption(kind, result.reply.turns) for kind in result.reply.resumptions)
+            history = History.of_reply(result.reply)
+            resumptions = history.journal.resumptions or tuple(marks)
+            return evolve(history, journal=evolve(history.journal, resumptions=resumptions))
         return None
 
     async def write(

@@ -101,6 +101,8 @@ class SideRollouts:
         self._step = self._version = step
         for batch in list(self._rl.side_batches.values()):
             if batch.is_submitted:
+                if self._rl.has_other_trainer and batch.newest_version > step:
+                    await self._release(batch.name)
                 continue
             # If an equal call had returned, the trainer may or may not repeat it. These rollouts
             # could then go to the call for another model.

@@ -1,26 +1,34 @@
-"""Replays a finished rollout, only to put back what it had shared in its process's memory.
+"""Replays a finished rollout, to put back what it had shared in memory or to check its result.
 
-Such a replay sends nothing and executes no step. It has no result, and no snapshot saves it.
+Such a replay sends nothing and executes no step. It changes no result, and no snapshot saves it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
 
 import httpx
 
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol import replays, wire
+from quiesce.replay.catch_up import SLACK_S
 from quiesce.replay.scheduler import Scheduler
 from quiesce.replay.thread_jobs import ThreadCancelled
 from quiesce.servers.agent.calls import OutgoingCalls
 from quiesce.servers.agent.runs import LoopRun
 from quiesce.servers.agent.transport import JournalTransport
 from quiesce.servers.hold.gate import GateView
+from quiesce.servers.runs.rollout_states import build_run_reply
+from quiesce.servers.runs.server import ending_of
 from quiesce.servers.runs.service_router import ServiceRouter
+from quiesce.storage.journal.credentials import recorded_route
 from quiesce.storage.journal.journal import STEP, Entry, Failure, Record
 from quiesce.storage.journal.unrecorded import EVENT, UnrecordedKind
+from quiesce.util.jsontext import digest_of
 from quiesce.util.reply import Reply
+
+CHECK_S = 0.25
 
 
 class _PartnerScheduler(Scheduler):
@@ -59,6 +67,61 @@ class PartnerRun(LoopRun):
         for task in left:
             task.cancel()
         return True
+
+
+class CheckedRun(PartnerRun):
+    """The replay of a finished rollout at its original date, which shows a change of its agent.
+
+    Attributes:
+        new_call: The first call that no journal of its group has, or "".
+    """
+
+    new_call = ""
+
+    def _plan_catch_up(self, record: Record, *, is_fast: bool) -> None:  # noqa: ARG002
+        self.scheduler.catch_up.keep_date()
+
+    def number_for(
+        self, server: str, method: str, route: str, digest: str, inputs: str
+    ) -> int | None:
+        kind = server, method, recorded_route(route), digest
+        if not (self.over or self.new_call or kind in self._saved_kinds):
+            self.new_call = " ".join(kind)
+        return super().number_for(server, method, route, digest, inputs)
+
+    @cached_property
+    def _saved_kinds(self) -> set[tuple[str, str, str, str]]:
+        entries = (entry for journal in self.group_journals for entry in journal.entries)
+        return {(entry.server, entry.method, entry.route, entry.digest) for entry in entries}
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether it only waits, as for a member of its group that is not replayed."""
+        scheduler = self.scheduler
+        is_sleeping = scheduler.clock.is_sleeping() and scheduler.replay is None
+        return not (self.is_calling or scheduler.is_working or is_sleeping)
+
+    def outcome(self) -> str | None:
+        """Return how it has ended, or None if that says nothing about the agent."""
+        if self.new_call:
+            return f"{replays.REQUEST} {digest_of(self.new_call)}"
+        if self.over or self.work is None or not self.work.done():
+            return None
+        reply = build_run_reply(self, *ending_of(self.work))
+        return replays.outcome_of(reply.result, reply.error)
+
+
+async def until_ended_or_quiet(runs: Sequence[CheckedRun]) -> None:
+    """Wait for these replays, but not for those that have been waiting for a while."""
+    quiet_s = 0.0
+    while quiet_s < SLACK_S and (
+        left := {it.work: it for it in runs if it.work and not it.work.done()}
+    ):
+        calls = sum(run.scheduler.calls_made for run in runs)
+        await asyncio.wait(left, timeout=CHECK_S)
+        has_called = calls != sum(run.scheduler.calls_made for run in runs)
+        is_quiet = not has_called and all(run.over or run.is_quiet for run in left.values())
+        quiet_s = quiet_s + CHECK_S if is_quiet else 0.0
 
 
 class _SavedOutcomes(OutgoingCalls):

@@ -19,7 +19,7 @@ from starlette.requests import Request
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.models.trained_models import TrainedModels
 from quiesce.participants import environment_host
-from quiesce.participants.gym.protocol import blame, branching, recovery, weights, wire
+from quiesce.participants.gym.protocol import blame, branching, recovery, replays, weights, wire
 from quiesce.participants.gym.protocol.ends import (
     AGENT_ERROR,
     SETUP_ERROR,
@@ -53,7 +53,12 @@ from quiesce.servers.agent.activity import ActivityRecord, Findings
 from quiesce.servers.agent.admission import CatchUpQueue
 from quiesce.servers.agent.held_blobs import HeldBlobs
 from quiesce.servers.agent.memory_waits import MemoryWaits
-from quiesce.servers.agent.partners import PartnerRun, PartnerTransport
+from quiesce.servers.agent.partners import (
+    CheckedRun,
+    PartnerRun,
+    PartnerTransport,
+    until_ended_or_quiet,
+)
 from quiesce.servers.agent.runs import LoopRun
 from quiesce.servers.agent.transport import JournalTransport
 from quiesce.servers.agent.trials import Trials
@@ -93,7 +98,7 @@ from quiesce.storage.journal.blobs import digests_of
 from quiesce.storage.journal.journal import Record, ReplayMismatch, with_blobs, with_references
 from quiesce.storage.journal.records import decode_journal, encode_journal
 from quiesce.storage.journal.resume import ResumePlan
-from quiesce.storage.journal.unrecorded import DIVERGED, STEP_CHANGE, rerun_reason, side_effect
+from quiesce.storage.journal.unrecorded import DIVERGED, can_replay_finished, rerun_reason
 from quiesce.storage.journal.values import decode_task
 from quiesce.storage.upgrade.replays import with_episode_calls, without_futures
 from quiesce.util import open_files
@@ -157,6 +162,9 @@ class AgentServerCore(RunServer[LoopRun]):
         self._records_requests = settings.record_requests
         self._blobs = HeldBlobs()
         self.app.routes[recovery.LOGGED] = Route(recovery.Logged, self._receive_blobs, STATE_BYTES)
+        self.app.routes[replays.ROUTE] = Route(
+            replays.Replay, self._check_finished, STATE_BYTES, replays.Outcomes
+        )
         if settings.log is not None:
             self._journal_log = JournalLog(settings.log)
         elif settings.write_ahead and settings.mode == "export":
@@ -535,10 +543,10 @@ class AgentServerCore(RunServer[LoopRun]):
             if self._waits.has_executed(partner.rollout_id):
                 continue
             journal = _journal_of(partner)
-            if journal is None or side_effect(journal.unrecorded) or self.mode == "restart_only":
+            if journal is None or self.mode == "restart_only":
                 continue
-            if any(each.kind == STEP_CHANGE for each in journal.unrecorded):
-                continue  # It might pass a wrong value on.
+            if not can_replay_finished(journal.unrecorded):
+                continue
             if self._trials is not None and self._trials.distrusts(partner.rollout_id):
                 continue
             run = PartnerRun(
@@ -579,6 +587,36 @@ class AgentServerCore(RunServer[LoopRun]):
         self._waits.remove(run)
         self._router.forget(run.rollout_id)
         await run.unwind()
+
+    async def _check_finished(self, message: replays.Replay) -> replays.Outcomes:
+        """Replay a group's finished rollouts together, and return how they end now."""
+        journals = {it.rollout_id: _journal_of(it) for it in message.members}
+        runs = []
+        for saved in message.members:
+            if (journal := journals[saved.rollout_id]) is None:
+                continue
+            number = saved.attempt_index + 1
+            request = wire.RunRequest(
+                rollout_id=saved.rollout_id,
+                attempt_index=number,
+                incarnation=0,
+                lineage=number,
+                expect="fresh",
+                task=saved.task,
+            )
+            plan = self._prepared(ResumePlan(cause="restored", journal=journal))
+            run = CheckedRun(request, plan, self.gate, ignore, holds=self._holds_of(request))
+            run.group_journals = list(filter(None, journals.values()))
+            run.work = asyncio.create_task(self._play(run), context=Context())
+            runs.append(run)
+        try:
+            await until_ended_or_quiet(runs)
+            return replays.Outcomes({it.rollout_id: end for it in runs if (end := it.outcome())})
+        finally:
+            for run in runs:
+                run.cancel(wire.NOT_RECORDED, "its check is over")
+                self._router.forget(run.rollout_id)
+                self._detach(run.unwind())
 
     def _restart_soon(self) -> None:
         """Have the supervisor replace this process, in which a group would find its old values."""

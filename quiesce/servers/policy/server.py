@@ -99,6 +99,8 @@ from quiesce.util.parsing import check_choice
 from quiesce.util.reply import Reply, body_digest, call_id, reply_headers
 
 log = logger("quiesce.gym.policy")
+
+NEW_CALL = "It is scored again, but has made a new model call, with the body {:.8}."
 _REPEATED_FAILURES = (wire.GENERATION_ABORTED, wire.GENERATION_FAILED, wire.REPLY_INCOMPLETE)
 
 LONG_REQUEST_BYTES = 8 * limits.MIB  # Parsing this much takes a few ms; more goes to a thread.
@@ -574,9 +576,7 @@ class PolicyServerCore(Part[CallLedger]):
             names = self._sampler.names[self._replicas.upstreams[ledger.replica]]
             loop_request = await read(sampling, partial(names.renamed, sampling))
             if self._refuses_turns and is_turn and loop_request.is_trained:
-                raise Refused(
-                    wire.NOT_RECORDED, "It is scored again, but has made a new model call."
-                )
+                raise Refused(wire.NOT_RECORDED, NEW_CALL.format(body_digest(body)))
             replica = self._choose_replica(caller, ledger)
             first_label = self._label(loop_request, replica, version)
             upstream = self._replicas.upstreams[replica]

@@ -24,6 +24,7 @@ from quiesce.jobs.launching.servers import (
     sink_factory_of,
 )
 from quiesce.jobs.lifecycle.runtime import BACKEND
+from quiesce.jobs.playing.experiment import Experiment
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.gym.client.connections import ConnectionPool
@@ -115,6 +116,8 @@ class Machine:
         with (
             mock.patch.object(asyncio, "run", self._run),
             mock.patch.object(step_marks, "time", self._now_s),
+            # Its replays would start real processes, and no simulated agent changes.
+            mock.patch.object(Experiment, "difference_in", mock.AsyncMock(return_value="")),
             mock.patch.object(ConnectionPool, "handle_async_request", self.send),
             mock.patch.object(httpx.AsyncHTTPTransport, "handle_async_request", self.send),
         ):

@@ -75,7 +75,7 @@ def test_retrying_keeps_the_good_siblings_across_restarts(tmp_path):
     assert os.listdir(tmp_path) == [results_file.RESULTS_FILE]
 
 
-def test_the_summary_counts_what_has_no_reward_and_what_it_mixes(tmp_path, caplog):
+def test_the_summary_counts_what_has_no_reward_and_what_it_mixes(tmp_path):
     with opened(tmp_path) as results:
         for index, model in enumerate(["small", "small", "large", "large"]):
             first, second = results_of(index, [1.0, None])
@@ -86,8 +86,7 @@ def test_the_summary_counts_what_has_no_reward_and_what_it_mixes(tmp_path, caplo
     assert (facts["models"], facts["sampling"]) == ({"small": 2, "large": 2}, {"{}": 4})
     printed = "\n".join(results.summary.lines({"turns_redone": 0, "start_overs": 0}))
     assert "4 of 8 samples as reward 0" in printed
-    assert "MIXED: small in 2; large in 2" in printed
-    assert len(caplog.records) == 1
+    assert "small in 2; large in 2" in printed
 
 
 def test_only_the_chosen_tasks_are_retried(tmp_path):
@@ -132,12 +131,10 @@ def test_a_failure_never_passes_and_an_agent_without_rewards_has_no_score():
     assert (summary.mean_reward, summary.pass_at_k) == (None, {})
 
 
-def test_the_lines_of_an_earlier_release_are_neither_a_mix_nor_old_code(tmp_path, caplog):
+def test_the_lines_of_an_earlier_release_are_no_mix(tmp_path):
     with opened(tmp_path) as results:
         for index, (model, code) in enumerate([("", ""), ("new", "first-second")]):
             rows = results_of(index, [1.0, 1.0])
             results.add([replace(one, model=model, agent_digest=code, turns=1) for one in rows])
     printed = "\n".join(results.summary.lines({"turns_redone": 0, "start_overs": 0}))
-    assert "MIXED" not in printed
-    assert (results.summary.scored_by_other_code("first-second"), caplog.records) == (0, [])
-    assert results.summary.scored_by_other_code("first-other") == 2
+    assert "new (not recorded for 2 rollouts)" in printed

@@ -1,0 +1,97 @@
+"""Saved samples are trained on only if the restarted job has, or gets, the same weights."""
+
+import asyncio
+import sys
+
+import pytest
+
+from quiesce import Job
+from quiesce.jobs.playing.same_weights import trainer_digest
+from tests.jobs.crashing import TASKS, crash, playing
+from tests.jobs.model import until
+from tests.jobs.support import options, tasks_of
+
+
+def new_job(folder, model, **more):
+    return Job(folder, **options(model.url, **more))
+
+
+async def train(job, steps):
+    """Play steps without a checkpoint, and return whether each had a turn from lost weights."""
+    lost = []
+    for step in range(job.step + 1, steps + 1):
+        async with job.new_weights():
+            pass
+        groups = await job.play(step, tasks_of(step))
+        lost.append(any(one.rolled_back for group in groups for one in group))
+    return lost
+
+
+@pytest.mark.parametrize("root", ["org/a", "org/b"])
+async def test_the_samples_of_another_base_model_are_dropped(tmp_path, model, root):
+    model.root = "org/a"
+    async with new_job(tmp_path, model) as job:
+        await train(job, 1)
+    calls = model.calls.total()
+    model.root = root
+    async with new_job(tmp_path, model) as job:
+        await train(job, 1)
+    assert model.calls.total() == calls * (1 if root == "org/a" else 2)
+
+
+async def test_a_step_waits_for_a_server_that_may_have_another_base_model(tmp_path, model):
+    model.root = "org/a"
+    async with new_job(tmp_path / "run", model) as job, playing(job, model):
+        folder = crash(tmp_path / "run")
+    await until(lambda: not model.held)
+    model.release()
+    model.root = "starting"
+    async with new_job(folder, model) as job:
+        play = asyncio.create_task(job.play(1, TASKS))
+        await asyncio.sleep(1)
+        model.root = "org/b"
+        await play
+    assert model.repeated == {call for call in model.calls if call[1] < 2}
+
+
+async def test_a_checkpoint_may_be_served_from_another_folder(tmp_path, model):
+    model.root = "org/a"
+    async with new_job(tmp_path, model) as job:
+        await train(job, 1)
+        await job.checkpoint()
+        await train(job, 2)
+    model.root = "checkpoints/1"
+    async with new_job(tmp_path, model) as job:
+        await train(job, 2)
+    assert not model.repeated
+
+
+@pytest.mark.parametrize("rate", [0.1, 0.2])
+async def test_only_the_same_trainer_gets_samples_of_lost_weights(tmp_path, model, rate):
+    async with new_job(tmp_path / "run", model, fingerprint={"rate": 0.1}) as job:
+        await train(job, 2)
+        async with job.new_weights():
+            pass
+        async with playing(job, model, 3, tasks=tasks_of(3)):
+            folder = crash(tmp_path / "run")
+    await until(lambda: not model.held)
+    model.release()
+    is_same = rate == 0.1
+    async with new_job(folder, model, fingerprint={"rate": rate}) as job:
+        assert await train(job, 3) == [False, is_same, is_same]
+    repeated = {prompt.partition("/")[0] for prompt, _ in model.repeated}
+    assert repeated == (set() if is_same else {it["name"] for it in tasks_of(2) + tasks_of(3)})
+
+
+def test_the_default_fingerprint_is_the_script_and_its_arguments(tmp_path, monkeypatch):
+    def digest(script, module, *arguments):
+        (tmp_path / "train.py").write_text(f"import losses\n{script}")
+        (tmp_path / "losses.py").write_text(module)
+        monkeypatch.setattr(
+            sys.modules["__main__"], "__file__", str(tmp_path / "train.py"), raising=False
+        )
+        monkeypatch.setattr(sys, "argv", ["train.py", *arguments])
+        return trainer_digest(None)
+
+    assert digest("1", "1") == digest("1", "1")
+    assert len({digest("1", "1"), digest("2", "1"), digest("1", "2"), digest("1", "1", "-x")}) == 4
