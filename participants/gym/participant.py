@@ -232,14 +232,22 @@ class Gym(Participant):
     # -- pause ---------------------------------------------------------------------------------
 
     async def new_weights(self, pause: Pause) -> None:
-        """Have the servers label tokens with the new policy version, and reset prefix caches."""
+        """Have the servers label tokens with the new policy version, and reset prefix caches.
+
+        Raises:
+            Refused: A server has not confirmed, or a cache still holds what older weights computed.
+        """
         assert pause.policy_version is not None, "the engine calls this with one"
         message = weights.NewWeights(**control_fields(pause), policy_version=pause.policy_version)
         self._versions = self._versions.with_version(pause.policy_version, pause.anchor)
+        is_push = pause.policy_version != weights.UNKNOWN_VERSION
+        if is_push:
+            self._weights.note_push(f"{weights.pause_id(pause.fence)}/{pause.policy_version}")
         await self._announce(pause, paused=True)
         actors = self._actors.items()
         await gather_all({name: actor.set_policy_version(message) for name, actor in actors})
-        await self._after_update(pause, pause.lease_s / 2)  # an evaluation may follow in the block
+        # An evaluation may follow in the block, so this cannot wait for the end of the pause.
+        await self._after_update(pause, pause.lease_s / 2, is_push=is_push)
 
     async def _before_update(self, pause: Pause, drained: Mapping[str, wire.Report]) -> None:
         """Tell the policy servers that a weight update is about to begin.
@@ -254,15 +262,24 @@ class Gym(Participant):
                 lambda actor: actor.before_update(message), offers="before_update"
             )
 
-    async def _after_update(self, pause: Pause, timeout_s: float) -> None:
+    async def _after_update(self, pause: Pause, timeout_s: float, *, is_push: bool) -> None:
         """Reset the models' prefix caches after a weight update, and log failures.
 
-        A failure that also occurred at the previous update is not logged again.
+        A failure that also occurred at the previous update is not logged again. If the weights are
+        known to have changed, a stale cache raises Refused(cache_stale).
         """
         message = wire.Control(fence=pause.fence, label=pause.label, timeout_s=timeout_s)
-        results = await self._call_actors(
-            lambda actor: actor.after_update(message), offers="after_update"
-        )
+        try:
+            results = await self._call_actors(
+                lambda actor: actor.after_update(message), offers="after_update"
+            )
+        except Refused as refusal:
+            if refusal.code != weights.CACHE_STALE:
+                raise
+            if is_push:
+                self._cache_problems.add(refusal.detail)
+                raise
+            results = [[refusal.detail]]
         problems = {problem for result in results for problem in result}
         for problem in sorted(problems - self._cache_problems):
             log.warning(
@@ -280,7 +297,7 @@ class Gym(Participant):
         with contextlib.suppress(Refused):
             if self._updating == pause.fence:  # the block may have changed the weights at its end
                 self._updating = None
-                await self._after_update(pause, pause.remaining_s() / 3)
+                await self._after_update(pause, pause.remaining_s() / 3, is_push=False)
             await self._announce(pause, paused=False)
 
     async def _confirm_unfrozen(self, attempt: Attempt | Restore) -> None:
@@ -293,7 +310,12 @@ class Gym(Participant):
 
     async def _announce(self, context: Attempt | Restore, *, paused: bool) -> None:
         """Record the current state of the weights, and have it sent with all later requests."""
-        state = await self._weights.add(context, self._versions, paused=paused)
+        await self._weights.add(context, self._versions, paused=paused)
+        await self._announce_newest()
+
+    async def _announce_newest(self) -> None:
+        state = self._weights.state
+        assert state is not None
         await self._call_actors(
             lambda actor: actor.announce_weights(state), offers="announce_weights"
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -117,12 +118,16 @@ class WeightsLog:
 
     Attributes:
         frozen: The value of `WeightsState.frozen` in the next state.
+        push: That of `WeightsState.push`.
+        state: The newest state, or None before the first.
     """
 
     def __init__(self) -> None:
-        self._state: WeightsState | None = None
+        self.state: WeightsState | None = None
         self._root: Path | None = None
         self.frozen = False
+        self.push = ""
+        self._outdated: tuple[str, ...] = ()
 
     async def after_restore(self, restore: Restore, history: VersionHistory) -> VersionHistory:
         """Return the restored snapshot's history of weight versions, as it holds now.
@@ -131,7 +136,8 @@ class WeightsLog:
         history has UNKNOWN_VERSION as its current version.
         """
         self._root = restore.root
-        last = self._state if self._root is None else await to_daemon(_read, self._root)
+        self.note_push("")
+        last = self.state if self._root is None else await to_daemon(_read, self._root)
         if last is not None and last.fence.root != restore.fence.root:
             last = None
         self.frozen = last is not None and last.frozen
@@ -145,28 +151,42 @@ class WeightsLog:
             history = evolve(history, version=UNKNOWN_VERSION)
         return history
 
-    async def add(
-        self, context: HookContext, history: VersionHistory, *, paused: bool
-    ) -> WeightsState:
-        """Record and return the weights' current version and whether a pause is in progress."""
-        before = self._state
-        self._state = state = WeightsState(
+    def note_push(self, push: str) -> None:
+        """Name the update that the next states are about. A repeat changes nothing."""
+        if not push or push != self.push:
+            self.push = push
+            self._outdated = ()
+
+    def add_outdated(self, keys: Iterable[str]) -> bool:
+        """Add to the state's outdated model servers, and return whether any is new."""
+        outdated = tuple(sorted({*self._outdated, *keys}))
+        if self.state is None or outdated == self._outdated:
+            return False
+        self._outdated = outdated
+        self.state = evolve(self.state, change=self.state.change + 1, outdated=outdated)
+        return True
+
+    async def add(self, context: HookContext, history: VersionHistory, *, paused: bool) -> None:
+        """Record the weights' current version, and whether a pause is in progress."""
+        before = self.state
+        self.state = state = WeightsState(
             fence=context.fence,
             change=0 if before is None else before.change + 1,
             version=history.version,
             paused=paused,
             checkpoint_version=history.checkpoint_version,
             frozen=self.frozen,
+            push=self.push,
+            outdated=self._outdated,
         )
         if self._root is not None and state.version is not None:
             try:
-                await to_daemon(_write, self._root, state)
+                await to_daemon(_write, self._root, evolve(state, push="", outdated=()))
             except OSError as error:
                 log.warning(
                     "Could not write %s (%s). After a restore, set the policy version yourself.",
                     FILE, error,
                 )  # fmt: skip
-        return state
 
 
 def _read(root: Path) -> WeightsState | None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, wait
+from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, overload
 
 from quiesce.engine.blocking import SIGNALS_EVERY_S
 from quiesce.engine.engine import Engine
@@ -20,6 +22,7 @@ from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.jobs.job import CALLING_THREAD, Job
 from quiesce.jobs.lifecycle.runtime import default_notices
+from quiesce.jobs.lifecycle.weights import RUN_BLOCKING
 from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.notices import shorten_traceback
 from quiesce.jobs.results import Group, Rollout
@@ -89,15 +92,51 @@ class BlockingJob:
         skipped = self.step if step is None else step
         self._read(lambda: self._job.skip_update(step=skipped))
 
-    @contextlib.contextmanager
+    @overload
+    def new_weights(
+        self,
+        push: Callable[[], object],
+        *,
+        step: int | None = None,
+        generations: Generations = "finish",
+        timeout_s: Duration | None = None,
+    ) -> ActivePause: ...
+
+    @overload
     def new_weights(
         self,
         *,
         step: int | None = None,
         generations: Generations = "finish",
         timeout_s: Duration | None = None,
+    ) -> contextlib.AbstractContextManager[ActivePause]: ...
+
+    def new_weights(
+        self,
+        push: Callable[[], object] | None = None,
+        *,
+        step: int | None = None,
+        generations: Generations = "finish",
+        timeout_s: Duration | None = None,
+    ) -> ActivePause | contextlib.AbstractContextManager[ActivePause]:
+        """Pause all rollouts while `push` or a `with` block loads weights. See `Job.new_weights`.
+
+        `push` runs in the calling thread. For a restarted model server, it runs again in the thread
+        that waits for rollouts.
+        """
+        if push is None:
+            return self._updating(step, generations, timeout_s)
+        step = self.step if step is None else step
+        return self.call(
+            lambda: self._job.new_weights(
+                push, step=step, generations=generations, timeout_s=timeout_s
+            )
+        )
+
+    @contextlib.contextmanager
+    def _updating(
+        self, step: int | None, generations: Generations, timeout_s: Duration | None
     ) -> Iterator[ActivePause]:
-        """Pause all rollouts while you load new weights. See `Job.new_weights`."""
         step = self.step if step is None else step
         pause = self._job.new_weights(step=step, generations=generations, timeout_s=timeout_s)
         with self._entered(pause) as active, inside_pause(active.fence):
@@ -153,10 +192,11 @@ class BlockingJob:
         if not self._ready.done():
             raise ValueError("The job is not running. Use it inside `with BlockingJob(...)`.")
 
-        caller = threading.get_ident()
+        caller = _CallingThread()
 
         async def run() -> T:
-            CALLING_THREAD.set(caller)
+            CALLING_THREAD.set(caller.id)
+            RUN_BLOCKING.set(caller.run)
             return await function()
 
         future, coroutine = Future[T](), run()
@@ -165,7 +205,7 @@ class BlockingJob:
         except RuntimeError:  # the event loop is closed
             coroutine.close()
         try:
-            _wait_for_one(future, self._ended)
+            caller.serve_until(future, self._ended)
             succeeded = future.done() and not future.cancelled() and future.exception() is None
             if succeeded or self._is_running:
                 return future.result()
@@ -254,6 +294,34 @@ class BlockingJob:
             self.call(lambda: manager.__aexit__(*details))
             raise
         self.call(lambda: manager.__aexit__(None, None, None))
+
+
+class _CallingThread:
+    """A thread that waits in `BlockingJob.call`, and meanwhile runs functions for that call."""
+
+    def __init__(self) -> None:
+        self.id = threading.get_ident()
+        self._request = Future[tuple[Callable[[], object], Future[object]]]()
+
+    async def run(self, function: Callable[[], object]) -> object:
+        """From the job's thread, have this thread call a function."""
+        result = Future[object]()
+        self._request.set_result((partial(contextvars.copy_context().run, function), result))
+        return await asyncio.wrap_future(result)
+
+    def serve_until(self, *futures: Future[Any]) -> None:
+        """Run the requested functions, until any of the futures is done."""
+        while True:
+            _wait_for_one(self._request, *futures)
+            if not self._request.done():
+                return
+            function, result = self._request.result()
+            self._request = Future()
+            if result.set_running_or_notify_cancel():
+                try:
+                    result.set_result(function())
+                except Exception as error:  # noqa: BLE001  raised in the job's thread
+                    result.set_exception(error)
 
 
 class _Polled:

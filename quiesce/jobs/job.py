@@ -7,12 +7,12 @@ import contextlib
 import inspect
 import os
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, Literal, Self, cast
+from typing import Any, Literal, Self, cast, overload
 
 import httpx
 from attrs import evolve, frozen
@@ -46,7 +46,7 @@ from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import CheckpointWarning
 from quiesce.jobs.lifecycle.positions import Positions
 from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
-from quiesce.jobs.lifecycle.weights import paused_for_weights, set_policy_version
+from quiesce.jobs.lifecycle.weights import JobWeights, Update
 from quiesce.jobs.options import AgentOptions, ConfigOptions, PolicyOptions
 from quiesce.jobs.playing.controllers import (
     ControllerSettings,
@@ -103,6 +103,7 @@ class _Running:
     engine: JobEngine
     source: Steps | Stream
     side_rollouts: SideRollouts
+    weights: JobWeights
 
 
 class Job:
@@ -380,7 +381,8 @@ class Job:
             Refused: A rollout kept failing. Call it again to repeat only that group, or
                 leave its task out.
             SetupError: A key, a model's name or a bug fails every task alike, or a rollout has no
-                sample, as after a long outage.
+                sample, as after a long outage. Or no model server is left that has the current
+                weights; see `new_weights`.
             JobError: The limit on open files is too low for so many rollouts at once, or
                 `trained_models` does not fit the models that the agent calls.
         """
@@ -401,8 +403,8 @@ class Job:
         began_s = now_s()
         self._running.engine.requested_step = step
         try:
-            await self._base_model.until_checked()
-            groups = await source.groups(step, tasks)
+            async with self._waiting():
+                groups = await source.groups(step, tasks)
             dropped = source.dropped_groups(step)
             await self._running.engine.save_step()
             await self._log_step(step, groups, dropped)
@@ -430,6 +432,7 @@ class Job:
         Raises:
             ValueError: The job was created without `tasks`.
             JobError: Rollouts keep failing, or the limit on open files is too low for them.
+            SetupError: As in `play`.
         """
         source = self._check_running().source
         if not isinstance(source, Stream):
@@ -445,8 +448,8 @@ class Job:
             step = self._step + 1
             began_s = now_s()
             self._running.engine.requested_step = step
-            await self._base_model.until_checked()
-            groups = await source.groups(step, count, max_staleness, keep)
+            async with self._waiting():
+                groups = await source.groups(step, count, max_staleness, keep)
             dropped = source.dropped_groups(step)
             if groups or dropped:
                 await self._log_step(step, groups or [], dropped)
@@ -470,52 +473,66 @@ class Job:
         if isinstance(source, Stream):
             source.skip_update(skipped)
 
-    @contextlib.asynccontextmanager
-    async def new_weights(
+    @overload
+    def new_weights(
+        self,
+        push: Callable[[], object],
+        *,
+        step: int | None = None,
+        generations: Generations = "finish",
+        timeout_s: Duration | None = None,
+    ) -> Coroutine[Any, Any, ActivePause]: ...
+
+    @overload
+    def new_weights(
         self,
         *,
         step: int | None = None,
         generations: Generations = "finish",
         timeout_s: Duration | None = None,
-    ) -> AsyncIterator[ActivePause]:
-        """Pause all rollouts while you load the weights of `job.step` into the model servers.
+    ) -> contextlib.AbstractAsyncContextManager[ActivePause]: ...
 
-        Tokens that are sampled afterwards are labelled with that step. Do this once after a restore
-        too, because the model servers may have other weights than the checkpoint.
+    def new_weights(
+        self,
+        push: Callable[[], object] | None = None,
+        *,
+        step: int | None = None,
+        generations: Generations = "finish",
+        timeout_s: Duration | None = None,
+    ) -> Coroutine[Any, Any, ActivePause] | contextlib.AbstractAsyncContextManager[ActivePause]:
+        """Pause all rollouts while the weights of `job.step` are loaded into the model servers.
+
+        Write `await job.new_weights(lambda: push(weights))`, or load them in the block of
+        `async with job.new_weights():`. Tokens that are sampled afterwards are labelled with that
+        step. Do this once after a restore too, because the model servers may have other weights
+        than the checkpoint.
+
+        A model server that restarts gets no calls until it has the weights again. With `push`, the
+        job sees to that. Otherwise the server waits for the next update, and a call that waits for
+        rollouts raises `SetupError` if no server is left.
 
         Args:
+            push: Loads the weights into every model server. It may be async. Otherwise it runs in
+                a thread. The job calls it again for a restarted server, but only while you wait
+                for rollouts, and never after it has returned another step.
             step: The step of the weights, if you play the next step while you train.
             generations: "finish" waits for model calls in flight. "freeze" pauses them, and needs
                 `policy_options={"pause_routes": ...}`. "abort" ends them at once. In token mode
                 they continue on the new weights, and otherwise they are generated again.
             timeout_s: How long rollouts get to stop, including any wait for a server that restarts.
+                A `push` that has failed while a model server is down waits as long for it.
+
+        Returns:
+            The pause, whose `lost` says whether all rollouts were held throughout.
 
         Raises:
-            PauseFailed: The rollouts could not be held, and the block has not run.
+            PauseFailed: The rollouts could not be held, and no weights have been loaded.
+            SetupError: A model server's prefix cache still holds what the old weights computed.
         """
-        running, version = self._check_running(), self._trained_step(step)
-        self._trained = version
-        if self._checkpoints[-1] < version < self._step:  # Training lags behind `job.step`.
-            async with self._copying_states:
-                await self._note_step(version)
-        async with paused_for_weights(running.engine, generations, timeout_s) as active:
-            self._lifecycle.fire("update")
-            self._updater = _caller()
-            running.side_rollouts.advance(self._step, version)
-            try:
-                await running.source.rl.flush_log()  # It says which weights evaluations have used.
-                yield active
-            except BaseException:
-                # Rollouts continue when the block ends, perhaps on weights that are half loaded.
-                with contextlib.suppress(Refused, TimeoutError):
-                    await active.forget_policy_version()
-                raise
-            finally:
-                self._lifecycle.fire("updated")
-            await set_policy_version(running.engine, self._runtime.gym, active, version)
-            self._version = version
-            if isinstance(running.source, Stream):
-                running.source.set_version(version)
+        if push is not None and not callable(push):
+            raise ValueError("new_weights() takes a function, such as `lambda: push(weights)`.")
+        updating = self._updating(push, step, generations, timeout_s)
+        return updating if push is None else _without_block(updating)
 
     async def checkpoint(
         self, save: Callable[[], object] = lambda: None, *, step: int | None = None
@@ -594,10 +611,10 @@ class Job:
         self._runtime.warn_if_version_is_unknown()
         raises = self._settings.policy is POLICIES["retry"]
         record = partial(self._log_step, self._step, is_evaluation=True)
-        await self._base_model.until_checked()
-        return await side_rollouts.evaluate(
-            tasks, samples, checked_sampling(sampling), raises=raises, record=record
-        )
+        async with self._waiting():
+            return await side_rollouts.evaluate(
+                tasks, samples, checked_sampling(sampling), raises=raises, record=record
+            )
 
     async def fork(
         self,
@@ -635,7 +652,8 @@ class Job:
         self._runtime.warn_if_version_is_unknown()
         n = self._settings.group_size if n is None and actions is None else n
         raises = self._settings.policy is POLICIES["retry"]
-        return await running.side_rollouts.fork(parent, turn, n, actions, raises=raises)
+        async with self._waiting():
+            return await running.side_rollouts.fork(parent, turn, n, actions, raises=raises)
 
     async def __aenter__(self) -> Self:
         if self._lifecycle.state != JOB.initial:
@@ -686,13 +704,54 @@ class Job:
             async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices
             ):
-                self._running = _Running(engine, source, side_rollouts)
+                weights = JobWeights(
+                    engine, runtime.gym, runtime.gym_part, lambda: self._trained < self._step
+                )
+                self._running = _Running(engine, source, side_rollouts, weights)
                 self._lifecycle.fire("restored")
                 try:
                     yield
                 finally:
                     self._lifecycle.fire("exit")
                     side_rollouts.keep_all()
+                    await weights.stop()
+
+    @contextlib.asynccontextmanager
+    async def _updating(
+        self,
+        push: Callable[[], object] | None,
+        step: int | None,
+        generations: Generations,
+        timeout_s: Duration | None,
+    ) -> AsyncIterator[ActivePause]:
+        """Run `push` and then the block as one weight update."""
+        running = self._check_running()
+        version = self._trained = self._trained_step(step)
+        if self._checkpoints[-1] < version < self._step:  # Training lags behind `job.step`.
+            async with self._copying_states:
+                await self._note_step(version)
+        update = Update(version, push, generations, timeout_s)
+        async with running.weights.updating(update, is_newest=version == self._step) as active:
+            self._lifecycle.fire("update")
+            self._updater = _caller()
+            running.side_rollouts.advance(self._step, version)
+            try:
+                await running.source.rl.flush_log()  # It says which weights evaluations have used.
+                if push is not None:
+                    await running.weights.push(update)
+                yield active
+            finally:
+                self._lifecycle.fire("updated")
+        self._version = version
+        if isinstance(running.source, Stream):
+            running.source.set_version(version)
+
+    @contextlib.asynccontextmanager
+    async def _waiting(self) -> AsyncIterator[None]:
+        """Enclose the trainer's wait for rollouts."""
+        async with self._running.weights.waiting(is_updater=_caller() == self._updater):
+            await self._base_model.until_checked()
+            yield
 
     async def _set_step(
         self,
@@ -711,6 +770,7 @@ class Job:
         async with self._copying_states:  # A checkpoint in the background must not get this step.
             if self._step < step:
                 await self._note_step(self._step)
+            await self._running.weights.note_step()
             self._step = step
         durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
         timing = timing_metrics(groups, step, durations_s, now_s() - began_s)
@@ -904,6 +964,11 @@ class Job:
         if self._lifecycle.state not in ("running", "updating"):
             raise ValueError("The job is not running. Use it inside `async with Job(...) as job:`.")
         return self._running
+
+
+async def _without_block[T](manager: contextlib.AbstractAsyncContextManager[T]) -> T:
+    async with manager as value:
+        return value
 
 
 def _caller() -> object:

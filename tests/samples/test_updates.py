@@ -10,6 +10,7 @@ import pytest
 from starlette.responses import JSONResponse
 
 from quiesce import BlockingEngine, Config, FolderStore, MemoryParticipant, PauseFailed
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.protocol.wire import RunRequest
@@ -79,7 +80,7 @@ async def test_an_update_resets_the_prefix_cache(root, policy, sets_version, cap
 @pytest.mark.parametrize(
     ("missing", "policy", "warned"),
     [
-        ("/reset_prefix_cache", {}, 1),
+        ("/reset_prefix_cache", {"versioned_fields": {"cache_salt": "{version}"}}, 1),
         ("/v1/models", {}, 1),
         ("/v1/models", {"reset_cache": False}, 0),
     ],
@@ -93,6 +94,27 @@ async def test_a_cache_that_cannot_be_reset_is_reported_once(root, missing, poli
         await job.update(version)
     assert len(warnings(caplog, "did not reset its prefix cache")) == warned
     await job.row()
+
+
+@pytest.mark.parametrize("status", [400, 429, 500])
+@simulated
+async def test_a_busy_cache_is_reset_again(root, status):
+    job = VersionedJob(root)
+    await job.until_turn(1)
+    job.model.statuses["/reset_prefix_cache"] = [status] * 10
+    await job.update(1)
+    assert not job.model.stale
+
+
+@pytest.mark.parametrize("status", [404, 400])
+@simulated
+async def test_an_update_raises_if_a_known_servers_cache_stays_stale(root, status):
+    job = VersionedJob(root)
+    await job.until_turn(1)
+    job.model.statuses["/reset_prefix_cache"] = [status] * 1000
+    with pytest.raises(Refused) as raised:
+        await job.update(1)
+    assert raised.value.code == "cache_stale"
 
 
 # -- routers ---------------------------------------------------------------------------------------
@@ -129,11 +151,11 @@ async def test_a_router_alone_cannot_be_frozen(root, lists_workers):
 
 
 @simulated
-async def test_a_cache_behind_a_router_is_not_assumed_to_be_reset(root, caplog):
+async def test_a_cache_behind_a_router_is_not_assumed_to_be_reset(root):
     job = routed_job(root, lists_workers=True)
     await job.until_turn(1)
-    await job.update(0)
-    assert len(warnings(caplog, "model_servers")) == 1
+    with pytest.raises(Refused, match="model_servers"):
+        await job.update(0)
 
 
 @simulated

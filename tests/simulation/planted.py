@@ -49,7 +49,7 @@ BUGS = {
 }
 JOB_BUGS = {
     "wrong result: tool output": BUGS["wrong row: states"],
-    "wrong versions": [(Job.new_weights.__wrapped__, "active, version)", "active, 0)")],
+    "wrong versions": [(Job._updating.__wrapped__, "Update(version,", "Update(0,")],
     "wrong reward": [(collector.reward_of, "training_rows.reward(reply)", "1.0")],
     "wrong tokens": [(log_lines.decode_rows, "in line.calls", "in line.calls[1:]")],
     "stale tokens": [(Stream.groups, "= count, max_staleness", "= count, max_staleness + 1")],

@@ -395,21 +395,16 @@ async def test_policy_servers_that_share_a_frozen_model_server_serve_an_evaluati
 
 
 @MODES
-@pytest.mark.parametrize("updates_again", [False, True])
 @simulated
-async def test_a_replica_that_comes_back_waits_for_the_next_update(root, mode, updates_again):
+async def test_a_replica_that_comes_back_waits_for_the_next_update(root, mode):
     job = await TokenJob(root, hosts="ab", token_mode=mode).at_version(1)
     job.models.down = {"a"}
-    assert await job.origins() == {("b", -1)}  # The replica could have restarted unnoticed.
+    assert await job.origins() == {("b", 1)}
     await job.update("finish", 2)
     job.models.down = set()
     assert await job.origins() == {("b", 2)}
     await job.update("finish", 3)
     assert await job.origins() == {("a", 3)}
-    if updates_again:
-        await job.update("finish", 4)
-    job.models.down = {"a"}
-    assert await job.origins() == {("b", -1)}
 
 
 @pytest.mark.parametrize(("before", "after"), [("a", ""), ("", "a")])
@@ -421,21 +416,48 @@ async def test_an_idle_replica_that_misses_part_of_an_update_is_avoided(root, be
     await job.update("finish", 2)
     job.models.down = set()
     await asyncio.sleep(100)
-    assert await job.origins() == {("b", -1)}
+    assert await job.origins() == {("b", 2)}
+
+
+async def restart(job, host):
+    """Restart a model server with the weights 0, while no call is sent."""
+    job.models.down = {host}
+    await asyncio.sleep(3)
+    job.models.down = set()
+    job.models.stale[host] = 0
 
 
 @MODES
 @simulated
-async def test_the_last_replica_is_used_without_a_version_after_a_restart(root, mode):
-    job = await TokenJob(root, hosts="ab", token_mode=mode).play(2)
-    await job.update("abort", 1)
-    await job.until_sampled(5)
+async def test_rollouts_do_not_move_to_an_idle_replica_that_has_restarted(root, mode):
+    job = await TokenJob(root, hosts="abc", token_mode=mode).at_version(1)
+    await restart(job, "b")
     job.models.down = {"a"}
-    await job.until_sampled(8)
-    await asyncio.sleep(LENGTH + 11)
-    job.models.down, job.models.stale = {"b"}, {"a": 0}
-    await job.audit(unknown_versions=True)
-    assert job.models.sampled[-1].host == "a"
+    for _ in range(4):
+        assert await job.origins() == {("c", 1)}
+
+
+@simulated
+async def test_a_router_gets_no_calls_once_a_listed_worker_has_restarted(root):
+    job = await TokenJob(root, model_servers=["http://b", "http://c"]).at_version(1)
+    job.models.down = {"b"}
+    assert await job.origins() == {("a", 1)}
+    await restart(job, "b")
+    await asyncio.sleep(2)
+    assert await job.origins() == set()
+    await job.update("finish", 2)
+    assert await job.origins() == {("a", 2)}
+
+
+@simulated
+async def test_the_tokens_of_a_server_that_reports_an_older_version_are_discarded(root):
+    job = await TokenJob(root, hosts="ab").play(0)
+    job.models.reports_versions = True
+    await job.update("abort", 1)
+    job.models.stale = {"a": 0}
+    assert await job.audit() > 0
+    for row in job.rows:
+        assert {job.models.sampled[token].host for token in row["token_ids"]} == {"b"}
 
 
 @simulated
@@ -447,13 +469,20 @@ async def test_a_job_without_updates_returns_to_a_replica(root):
     assert await job.origins() == {("a", 0)}
 
 
+@MODES
 @simulated
-async def test_a_single_model_server_keeps_its_version_with_a_warning(root, caplog):
-    job = await TokenJob(root).at_version(1)
-    job.models.down = {"a"}
-    asyncio.get_running_loop().call_later(10, job.models.down.clear)
-    assert await job.origins() == {("a", 1)}
-    assert caplog.text.count("may have other weights") == 1
+async def test_a_reply_continues_on_a_restarted_server_only_after_an_update(root, mode):
+    job = await TokenJob(root, token_mode=mode).play(2)
+    await job.update("abort", 1)
+    await job.until_sampled(5)
+    await restart(job, "a")
+    sampled = len(job.models.sampled)
+    await asyncio.sleep(20)
+    assert len(job.models.sampled) == sampled
+    job.models.stale = {}
+    await job.update("finish", 1)
+    wasted = await job.audit()
+    assert mode == "off" or wasted == 0
 
 
 @pytest.mark.parametrize("event", ["none", "policy server restarts", "replica is lost"])

@@ -7,6 +7,7 @@ whose pool, locks and layers for other event loops more than double the CPU time
 from __future__ import annotations
 
 import asyncio
+import errno
 import functools
 import logging
 import math
@@ -50,6 +51,9 @@ KEEP_ALIVE = (
 )
 
 NEW_CONNECTION = "quiesce.new_connection"  # a request extension that rules out idle connections
+# A request extension: a function to call whenever the server refuses a connection. It raises to
+# rule out a retry.
+ON_REFUSED = "quiesce.on_refused"
 TIMEOUT = httpx.Timeout(None, connect=5.0)
 # Limits on the idle connections to one server. A later request closes those that have expired.
 # Many servers close theirs after 5 s, and a request that meets that close may have been received.
@@ -91,7 +95,7 @@ class Http1Connection(httpx.AsyncBaseTransport):
         timeouts = request.extensions.get("timeout", {})
         if self._protocol is None or self.is_spent:
             await self.aclose()
-            self._protocol = await self._connect(request.url, timeouts.get("connect"))
+            self._protocol = await self._connect(request, timeouts.get("connect"))
         return await self._protocol.exchange(request, timeouts)
 
     async def aclose(self) -> None:
@@ -99,14 +103,17 @@ class Http1Connection(httpx.AsyncBaseTransport):
         if protocol is not None:
             protocol.transport.abort()
 
-    async def _connect(self, url: httpx.URL, timeout_s: float | None) -> _Protocol:
+    async def _connect(self, request: httpx.Request, timeout_s: float | None) -> _Protocol:
         """Open the connection, retrying with backoff if that fails."""
+        url = request.url
         if url.scheme not in ("http", "https"):
             raise httpx.UnsupportedProtocol("The URL must begin with http:// or https://.")
         for retry in range(self._retries):
             try:
                 return await self._connect_once(url, timeout_s)
-            except (httpx.ConnectError, httpx.ConnectTimeout):
+            except (httpx.ConnectError, httpx.ConnectTimeout) as error:
+                if ON_REFUSED in request.extensions and is_refusal(error):
+                    request.extensions[ON_REFUSED]()
                 await asyncio.sleep(RETRY_PAUSE_S * 2 ** (retry - 1) if retry else 0)
         return await self._connect_once(url, timeout_s)
 
@@ -400,6 +407,17 @@ def complete_request(
 
 def _is_ip_address(host: str) -> bool:
     return ":" in host or host.replace(".", "").isdecimal()
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Return whether nothing listens at the server's address, as opposed to a network fault."""
+    if not isinstance(error, httpx.ConnectError):
+        return False
+    while error.__cause__ is not None:
+        error = error.__cause__
+    if type(error) is OSError and error.errno is None:  # asyncio joins those of several addresses.
+        return f"[Errno {errno.ECONNREFUSED}]" in str(error)
+    return isinstance(error, ConnectionRefusedError) or not isinstance(error, OSError)
 
 
 def _reason(error: Exception) -> str:

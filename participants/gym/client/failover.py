@@ -242,7 +242,7 @@ class Failover:
         """Have the policy servers reset their models' prefix caches, and describe each failure.
 
         A policy server that is currently lost gets the request when it comes back, before it takes
-        rollouts again.
+        rollouts again. Raises Refused(cache_stale).
         """
         calls, route = {}, weights.AFTER_UPDATE
         for policy in self._client.of("policy"):
@@ -253,6 +253,9 @@ class Failover:
                     policy, route, message, message.timeout_s
                 )
         refusals = (await gather_refusals(calls)).values()
+        for refusal in refusals:
+            if refusal.code == weights.CACHE_STALE:  # The trainer is told of the model server only.
+                raise Refused(refusal.code, refusal.detail.rpartition(f"{route}: ")[2])
         return [refusal.detail for refusal in refusals if refusal.code != wire.NO_ROUTE]
 
     async def _reset_stale_caches(self, server: GymServer) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -20,11 +21,12 @@ from quiesce.participants.gym.client.client import (
 from quiesce.participants.gym.client.failover import LoggedSessions
 from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.health import CHECK_TIMEOUT_S
-from quiesce.participants.gym.protocol import recovery, replays, wire
+from quiesce.participants.gym.protocol import recovery, replays, weights, wire
 
 COMPARE_TIMEOUT_S = 0.5
 BACKLOG_TIMEOUT_S = 20.0
 POLICY_TRIES = 20
+CHECK_MODELS_TIMEOUT_S = 10.0  # A policy server waits up to 5 s for a model server.
 SYNC_RELAY_SHARE = 0.75  # A server may take half of its time to save its sandboxes.
 
 
@@ -101,6 +103,29 @@ class JobCoordinator(GymCoordinator):
     async def count_waiting_calls(self) -> Counter[str]:
         """Add up the status counts of the agent servers that respond promptly."""
         return await self._status_counts("agent")
+
+    async def check_models(self, *, checks_all: bool) -> list[weights.ModelsReport]:
+        """Return what the policy servers that respond know of the model servers' weights (U13)."""
+        reports = list[weights.ModelsReport]()
+        message = weights.CheckModels(
+            fence=Fence("none", 0, 0),
+            label="check_models",
+            timeout_s=CHECK_MODELS_TIMEOUT_S,
+            checks_all=checks_all,
+        )
+
+        async def check(server: GymServer) -> None:
+            report = await self._client.post(
+                server, weights.CHECK_MODELS, message, weights.ModelsReport, message.timeout_s
+            )
+            reports.append(report)
+
+        await gather_refusals({it.name: check(it) for it in self._liveness.of("policy")})
+        return reports
+
+    async def spread_weights_state(self) -> None:
+        """Send the announced state now. Agent servers pass it on to a restarted policy server."""
+        await asyncio.gather(self._status_counts("policy"), self._status_counts("agent"))
 
     def recall_from_log(self, sessions: LoggedSessions) -> None:
         """Send servers their logged sessions in each restore and recall (F14)."""

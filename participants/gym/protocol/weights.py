@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import zlib
+from collections.abc import Mapping
+from typing import Literal
+
 import msgspec
 from attrs import frozen
 
@@ -14,10 +18,21 @@ ABORT_GENERATIONS = f"{wire.PREFIX}/abort_generations"  # a route of policy serv
 POLICY_VERSION = f"{wire.PREFIX}/policy_version"  # a route of policy servers (U8)
 # Optional routes of policy servers, just before the trainer's block and after the weights change.
 BEFORE_UPDATE, AFTER_UPDATE = f"{wire.PREFIX}/before_update", f"{wire.PREFIX}/after_update"
+CHECK_MODELS = f"{wire.PREFIX}/check_models"  # an optional route of policy servers (U13)
 HEADER = "x-quiesce-weights"  # its value is an encoded `WeightsState`
 UNKNOWN_VERSION = -1
 CANNOT_FREEZE = "cannot_freeze"  # the model server has no known way to pause, or refused to
 CACHE_NOT_RESET = "cache_not_reset"  # a prefix cache may still hold what older weights computed
+CACHE_STALE = "cache_stale"  # the server is known to have such a cache, and calls would use it
+NO_MODEL_SERVER = "no_model_server"  # every model server is outdated
+EVERY_SERVER = "*"  # in `WeightsState.outdated`
+
+OutdatedCause = Literal["refused", "reverted", "missed"]
+CAUSES: Mapping[OutdatedCause, str] = {
+    "refused": "has refused connections, as in a restart",
+    "reverted": "has reported an older version of the weights, as after a restart",
+    "missed": "has missed the last weight update, or restarted since",
+}
 
 
 @frozen(kw_only=True)
@@ -39,6 +54,44 @@ class NewWeights(wire.Control):
 
 
 @frozen(kw_only=True)
+class CheckModels(wire.Control):
+    """Ask which model servers may lack the weights of the trainer's last push (U13).
+
+    Attributes:
+        checks_all: Whether to check now that the others still take connections.
+    """
+
+    checks_all: bool = False
+
+
+@frozen
+class OutdatedServer:
+    """A model server that gets no calls until the next push.
+
+    Attributes:
+        responds: Whether it has just been found to be up, so that a push can reach it.
+    """
+
+    name: str
+    cause: OutdatedCause
+    responds: bool
+
+
+@frozen
+class ModelsReport:
+    """The response to `CheckModels`.
+
+    Attributes:
+        push: The value of `WeightsState.push` that it is about.
+        is_blocked: Whether calls wait, and every model server is outdated.
+    """
+
+    push: str = ""
+    outdated: tuple[OutdatedServer, ...] = ()
+    is_blocked: bool = False
+
+
+@frozen(kw_only=True)
 class WeightsState:
     """What the trainer knows about the weights in the model servers (U9).
 
@@ -53,6 +106,8 @@ class WeightsState:
         checkpoint_version: After a restore, the version that the restored checkpoint has.
         frozen: A pause has frozen the model servers, and not every policy server has confirmed a
             release since (U6).
+        push: Names the last update of this trainer process that set a version, or is "".
+        outdated: The `server_key` of each model server that is known to lack that push (U13).
     """
 
     fence: Fence
@@ -61,6 +116,12 @@ class WeightsState:
     paused: bool = False
     checkpoint_version: int | None = None
     frozen: bool = False
+    push: str = ""
+    outdated: tuple[str, ...] = ()
+
+    def is_outdated(self, server: str) -> bool:
+        """Return whether the model server with this name is among `outdated`."""
+        return EVERY_SERVER in self.outdated or server_key(server) in self.outdated
 
     def encoded(self) -> str:
         """Return the state as JSON text, for an HTTP header or a file."""
@@ -80,6 +141,11 @@ class WeightsState:
         if other is None or other.fence.root != self.fence.root:
             return True
         return (self.fence, self.change) > (other.fence, other.change)
+
+
+def server_key(name: str) -> str:
+    """Shorten a model server's name, since a header may have to list hundreds."""
+    return f"{zlib.crc32(name.encode()):08x}"
 
 
 def pause_id(fence: Fence) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected, left_out
@@ -16,7 +16,7 @@ from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.gym.client.attendance import PROMPT_S
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.participants.gym.participant import Gym, control_fields
-from quiesce.participants.gym.protocol import forecast, merge, wire
+from quiesce.participants.gym.protocol import forecast, merge, weights, wire
 from quiesce.participants.gym.protocol.log_keys import LOGGED_FACT
 from quiesce.participants.gym.protocol.recovery import Recall, SyncLog
 from quiesce.participants.gym.versions import VersionHistory
@@ -119,6 +119,32 @@ class JobGym(Gym):
 
     def _sync_message(self, control: Mapping[str, Any]) -> SyncLog:
         return SyncLog(**control, states=tuple(map(digest, self._plane.external_states())))
+
+    # -- model servers -------------------------------------------------------------------------
+
+    async def check_models(self, *, checks_all: bool = False) -> weights.ModelsReport:
+        """Merge what the policy servers have found since the last push, and tell all of them."""
+        reports = await self._coordinator.check_models(checks_all=checks_all)
+        push = self._weights.push
+        reports = [report for report in reports if report.push == push]
+        found: dict[str, weights.OutdatedServer] = {}
+        for server in (server for report in reports for server in report.outdated):
+            other = found.get(server.name, server)
+            # A policy server that was only told about it does not know the cause.
+            cause = other.cause if server.cause == "missed" else server.cause
+            responds = server.responds or other.responds
+            found[server.name] = weights.OutdatedServer(server.name, cause, responds)
+        await self.mark_outdated(map(weights.server_key, found))
+        if push != self._weights.push:
+            return weights.ModelsReport(self._weights.push)
+        is_blocked = any(report.is_blocked for report in reports)
+        return weights.ModelsReport(push, tuple(found.values()), is_blocked)
+
+    async def mark_outdated(self, keys: Iterable[str]) -> None:
+        """Keep calls away from these model servers until the next push."""
+        if self._weights.add_outdated(keys):
+            await self._announce_newest()
+            await self._coordinator.spread_weights_state()
 
     # -- restore -------------------------------------------------------------------------------
 

@@ -167,8 +167,8 @@ class Runtime:
             hold = Hold.ALL
         has_cache = any(not isinstance(each, CheckpointState) for each in participants)
         logs_all_work = states == {KeptState.LOGGED} and hold is Hold.NONE and not has_cache
-        self._gym_part = JobGym(self.gym, self.plane, hold, rl.settings.checkpoint_step)
-        ours = [self._gym_part, self._plane_part, JobControllerPart(rl)]
+        self.gym_part = JobGym(self.gym, self.plane, hold, rl.settings.checkpoint_step)
+        ours = [self.gym_part, self._plane_part, JobControllerPart(rl)]
         engine = JobEngine(
             self._config,
             self._store,
@@ -176,7 +176,7 @@ class Runtime:
             barrier=self.barrier,
             anchor=anchor,
             kept_anchors=kept_anchors,
-            gym=self._gym_part,
+            gym=self.gym_part,
             rows=self._plane_part,
             logs_all_work=logs_all_work,
             saves_off_warning=_saves_off_warning(self._config),
@@ -218,11 +218,11 @@ class Runtime:
 
     async def forecast(self) -> Facts:
         """Return the servers' counts of what a crash would cost now."""
-        return await self._gym_part.forecast()
+        return await self.gym_part.forecast()
 
     def warn_if_version_is_unknown(self) -> None:
         """Call this before rollouts start. A restore comes before the weights are loaded."""
-        self._gym_part.before_rollouts()
+        self.gym_part.before_rollouts()
 
     @contextlib.asynccontextmanager
     async def running(self, engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[None]:

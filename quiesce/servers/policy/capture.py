@@ -74,6 +74,13 @@ class CallVersions:
         return self if version is None or changed else CallVersions(version, version)
 
 
+def reported_version(reply: ModelReply) -> str:
+    """Return the version that the model server names for a reply's last token, or ""."""
+    outputs = best_effort(lambda: reply.format.outputs(reply.data)) or []
+    names = [output.versions[-1][0] for output in outputs if output.versions]
+    return names[-1] if names else dict(reply.reply.headers).get(POLICY_VERSION, "")
+
+
 def version_columns(outputs: Sequence[Output], call: CallVersions) -> dict[str, Any]:
     """Return the row columns that say which weight version generated each span of tokens."""
     by_output = (version_spans(output.versions, len(output.ids or ()), call) for output in outputs)

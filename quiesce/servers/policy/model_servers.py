@@ -10,20 +10,24 @@ import httpx
 from attrs import field, frozen
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.client.connections import NEW_CONNECTION
+from quiesce.fsm.running.timing import now_s
+from quiesce.participants.gym.client.connections import NEW_CONNECTION, ON_REFUSED, is_refusal
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.weights import CACHE_NOT_RESET, CANNOT_FREEZE
+from quiesce.participants.gym.protocol.weights import CACHE_NOT_RESET, CACHE_STALE, CANNOT_FREEZE
 from quiesce.util.json_values import json_of, mapping, mappings
 from quiesce.util.parsing import check_choice
 from quiesce.util.secrets import redacted_url
 
 ANSWER_TIMEOUT_S = 60.0  # a model server first finishes its step, and may clear its cache
 LOOKUP_TIMEOUT_S = 5.0
+BUSY_PAUSE_S = 0.5
 # A router forwards each request to one worker, so a single answer says nothing about the others.
 ROUTER_SAMPLES = 8
 LIST_WORKERS = "pass the URLs of its workers to PolicyServer as model_servers"
 Known = Literal["vllm", "sglang"]
+Health = Literal["responds", "refuses", "fails"]
+_NOT_OFFERED = (401, 403, 404, 405, 501)  # A busy SGLang answers a reset with 400.
 
 
 def _as_tuple(value: str | Sequence[str]) -> tuple[str, ...]:
@@ -89,9 +93,10 @@ def routes_of(value: Known | PauseRoutes | None) -> PauseRoutes | None:
 class CallFailed(Exception):
     """A request to an administrative route failed. `status` is None if no HTTP status applies."""
 
-    def __init__(self, message: str, status: int | None) -> None:
+    def __init__(self, message: str, status: int | None, *, is_refused: bool = False) -> None:
         super().__init__(message)
         self.status = status
+        self.is_refused = is_refused
 
     @property
     def is_final(self) -> bool:
@@ -119,6 +124,7 @@ class ModelServer:
         self._client, self._url, self._routes = client, url, routes
         self._may_be_router = may_be_router
         self._reports_pauses: bool | None = None  # None until it has been asked
+        self._reset_paths = routes.reset_cache if routes else ()
         self._samples = ROUTER_SAMPLES if may_be_router else 1
         self.name = f"the model server {redacted_url(str(url))}"
 
@@ -166,43 +172,71 @@ class ModelServer:
         return state.get("is_paused") is True
 
     async def responds(self) -> bool:
-        """Return whether the server is up. One that rejects the request or its key is."""
+        return await self.health() == "responds"
+
+    async def health(self) -> Health:
+        """Check whether the server is up. One that rejects the request or its key is."""
         try:
             await self._call("GET", "/v1/models", timeout_s=LOOKUP_TIMEOUT_S)
         except CallFailed as error:
-            return error.is_final
-        return True
+            if error.is_refused:
+                return "refuses"
+            if not (error.is_final or error.status in _NOT_OFFERED):
+                return "fails"
+        return "responds"
 
     async def models(self) -> list[dict[str, Any]]:
         """Return the models and adapters that it serves, or nothing if it does not list them."""
         return mappings((await self._look_up("/v1/models")).get("data"))
 
-    async def reset_cache(self) -> None:
-        """Clear the server's caches after a weight update. Raises Refused(cache_not_reset)."""
-        paths = self._routes.reset_cache if self._routes else ()
-        if not paths:
+    async def reset_cache(self, until_s: float) -> None:
+        """Clear the server's caches after a weight update, and retry while it is busy.
+
+        Raises Refused(cache_stale) if it is known to have a cache, or else cache_not_reset.
+        """
+        if not self._reset_paths:
             owners = {str(model.get("owned_by")) for model in await self.models()}
-            paths = next((KNOWN[name].reset_cache for name in owners & KNOWN.keys()), ())
+            known = sorted(owners & KNOWN.keys())
+            self._reset_paths = KNOWN[known[0]].reset_cache if known else ()
         if await self._is_router():
             raise self._not_reset("it is a router", LIST_WORKERS)
-        if not paths:
+        if not self._reset_paths:
             advice = "name the route in pause_routes, or pass reset_cache=False"
             raise self._not_reset("it does not identify itself as vLLM or SGLang", advice)
-        for index, path in enumerate(paths):
+        while cause := await self._try_reset():
+            if now_s() + BUSY_PAUSE_S >= until_s:
+                advice = (
+                    "stop other requests to it during an update, or raise lease_s to wait longer"
+                )
+                raise self._not_reset(f"it stayed busy; {cause}", advice)
+            await asyncio.sleep(BUSY_PAUSE_S)
+
+    async def _try_reset(self) -> str:
+        """Return "" if the caches are empty now, or else a failure that may be temporary."""
+        for index, path in enumerate(self._reset_paths):
             try:
                 response = await self._call("POST", path)
             except CallFailed as error:
+                if error.is_refused:  # Its cache has ended with its process.
+                    return ""
                 if index and error.status == httpx.codes.NOT_FOUND:
                     continue
-                advice = "vLLM has this route only with VLLM_SERVER_DEV_MODE=1"
+                if error.status not in _NOT_OFFERED:
+                    return str(error)
+                advice = (
+                    "start vLLM with VLLM_SERVER_DEV_MODE=1, or pass reset_cache=False if the "
+                    "server has no such cache or your update resets it"
+                )
                 raise self._not_reset(str(error), advice) from error
             if response.get("success") is False:
-                raise self._not_reset("it reported a failure", "its log says why")
+                return "it reported a failure"
+        return ""
 
     def _not_reset(self, cause: str, advice: str) -> Refused:
         """Return the error for a failed cache reset, with its cause and a remedy."""
         return Refused(
-            CACHE_NOT_RESET, f"{self.name} did not reset its prefix cache ({cause}): {advice}"
+            CACHE_STALE if self._reset_paths else CACHE_NOT_RESET,
+            f"{self.name} did not reset its prefix cache ({cause}): {advice}",
         )
 
     async def _is_router(self) -> bool:
@@ -244,14 +278,20 @@ class ModelServer:
                     url,
                     json=dict(body) if method == "POST" else None,
                     headers=self._routes.headers if self._routes else None,
-                    extensions={NEW_CONNECTION: True},
+                    extensions={NEW_CONNECTION: True, ON_REFUSED: _fail_at_once},
                 )
         except Exception as error:  # the transport may be user code
-            raise CallFailed(f"{what.partition('?')[0]}: {type(error).__name__}", None) from error
+            failure = f"{what.partition('?')[0]}: {type(error).__name__}"
+            raise CallFailed(failure, None, is_refused=is_refusal(error)) from error
         if not response.is_success:
             status = response.status_code
             raise CallFailed(f"{what.partition('?')[0]}: HTTP {status}", status)
         return mapping(json_of(response.content))
+
+
+def _fail_at_once() -> None:
+    """Report a refused connection, because a retry that succeeds would hide a restart."""
+    raise httpx.ConnectError("The server refused the connection.")
 
 
 def url_at_root(base: httpx.URL, path: str) -> httpx.URL:

@@ -1,133 +1,279 @@
-"""Chooses the model server for each rollout of a policy server."""
+"""Knows which model servers have the trainer's weights, and chooses one for each rollout (U13)."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 
+from attrs import define, field
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.gym.protocol import placement
-from quiesce.servers.policy.model_servers import model_servers_at
+from quiesce.fsm.tables.model_server import MODEL_SERVER
+from quiesce.participants.gym.protocol import placement, weights, wire
+from quiesce.servers.policy.model_servers import Health, ModelServer, model_servers_at
 from quiesce.servers.policy.upstream import Upstream
 from quiesce.util.logs import logger
+from quiesce.util.reply import parse_unsigned
 
 log = logger("quiesce.gym.policy")
 
-AVOID_S = 30.0  # After this long, a lost model server may be tried again.
-_ONE_OF_SEVERAL = "Until the next weight update, its rollouts' tokens may get version -1 (unknown)."
-_ONLY_SERVER = "Its tokens keep the current version, so restart it only with the current weights."
+AVOID_S = 30.0  # After this long, an unreachable model server may be tried again.
+WATCH_EVERY_S = 1.0  # A model server takes longer than this to load its weights.
+
+
+@define(eq=False)
+class _Replica:
+    """What is known of one model server.
+
+    Attributes:
+        cause: Why it is outdated, if it is.
+        is_used: Whether it is the policy server's own, or a rollout has moved to it.
+        refusals: How many connections it has refused.
+        reported: The version number in its last reply that had a version.
+        agrees: Whether that was the trainer's version at the time.
+    """
+
+    upstream: Upstream
+    admin: ModelServer
+    lifecycle: Machine = field(factory=partial(Machine, MODEL_SERVER))
+    cause: weights.OutdatedCause = "missed"
+    is_used: bool = False
+    avoid_until_s: float = -math.inf
+    refusals: int = 0
+    reported: int | None = None
+    agrees: bool = True
+
+    @property
+    def is_outdated(self) -> bool:
+        return self.lifecycle.state == "outdated"
+
+    @property
+    def is_healthy(self) -> bool:
+        return not self.is_outdated and self.avoid_until_s <= now_s()
 
 
 class ModelReplicas:
     """A policy server's model servers, which are identified by their positions.
 
-    A server that restarts loads its weights from disk, and only a failed request reveals that. So
-    the weights of a server are known only while it is in use and does not fail.
+    A server that restarts loads its weights from disk. So from the trainer's first push on, one
+    that refuses a connection or reports an older version gets no calls until the next push.
 
     Args:
         upstreams: Its own model server, and then those to use while that one is lost.
+        workers: The model servers behind the upstreams, if those are routers.
         on_first_use: Called with one of the others before the first rollout moves to it.
-        has_updates: Returns whether the weights may differ from those that a server starts with.
     """
 
     def __init__(
         self,
         upstreams: Sequence[Upstream],
+        workers: Sequence[ModelServer],
         on_first_use: Callable[[Upstream], None],
-        has_updates: Callable[[], bool],
     ) -> None:
-        self.upstreams, self._on_first_use, self._has_updates = upstreams, on_first_use, has_updates
-        self._used, self._used_since_update = {0}, {0}
-        self._watched = {0}  # in use before the last update, so that a loss would be noticed
-        self._lost = set[int]()  # since they last received weights
-        self._updating = set[int]()  # up since the current update began
-        self._disagreeing = set[int]()  # last reported a version other than the trainer's
-        self._avoid_until_s = [-math.inf] * len(upstreams)
+        self.upstreams = upstreams
+        self._workers = workers
+        self._on_first_use = on_first_use
+        self._replicas = [
+            _Replica(upstream, model_servers_at((), upstream.client, None)[0])
+            for upstream in upstreams
+        ]
+        self._replicas[0].is_used = True
+        for replica in self._replicas:
+            replica.upstream.check_weights = partial(self._check_weights, replica)
+            replica.upstream.on_refused = partial(self._note_refusal, replica)
+        self._push = ""
+        self._has_held_calls = False  # since that push
+        # For each server that responded when the update began, its refusals until then.
+        self._before_update: dict[_Replica, int] = {}
+        self._watchers: list[asyncio.Task[None]] = []
+
+    def close(self) -> None:
+        """Stop watching the model servers."""
+        for watcher in self._watchers:
+            watcher.cancel()
+        self._watchers = []
+
+    # -- calls ---------------------------------------------------------------------------------
 
     def choose(self, rollout_id: str, current: int) -> int:
         """Return the server for a rollout's next call. `current` has its prefix cache."""
-        is_fine = self._is_healthy(current) and not self._may_be_stale(current)
+        self._keep_watching()
+        is_fine = self._replicas[current].is_healthy
         chosen = current if is_fine else self._best_remaining(rollout_id, current)
-        self._used_since_update.add(chosen)
-        if chosen not in self._used:
-            self._used.add(chosen)
-            self._on_first_use(self.upstreams[chosen])
+        replica = self._replicas[chosen]
+        if not replica.is_used:
+            replica.is_used = True
+            self._on_first_use(replica.upstream)
         return chosen
 
     def choose_without_rollout(self) -> int:
         """Return the server for a call that belongs to no rollout."""
         return self.choose("", 0) if self._healthy() else 0
 
-    def has_current_weights(self, replica: int) -> bool:
-        """Return whether this server's tokens get the trainer's version."""
-        if replica in self._disagreeing:
-            return False
-        if len(self.upstreams) == 1 or not self._has_updates():
-            return True
-        return replica in self._watched and replica not in self._lost
-
-    def record_report(self, replica: int, *, agrees: bool) -> None:
-        """Record whether the version that a server has just reported is the trainer's."""
-        if agrees:
-            self._disagreeing.discard(replica)
-        else:
-            self._disagreeing.add(replica)
-
-    def mark_lost(self, replica: int) -> bool:
+    def mark_lost(self, position: int) -> bool:
         """Avoid a server, and return whether another one can take its rollouts."""
-        name, was_healthy = self.upstreams[replica].name, self._is_healthy(replica)
-        self._avoid_until_s[replica] = now_s() + AVOID_S
+        replica = self._replicas[position]
+        was_healthy = replica.is_healthy
+        replica.avoid_until_s = now_s() + AVOID_S
         if (others := self._healthy()) and was_healthy:
-            log.warning("Cannot reach %s. Its rollouts move to the other model servers.", name)
-        if replica not in self._lost and self._has_updates():
-            advice = _ONE_OF_SEVERAL if len(self.upstreams) > 1 else _ONLY_SERVER
             log.warning(
-                "Lost %s, which may have other weights when it is reachable again. %s", name, advice
+                "Cannot reach %s. Its rollouts move to the other model servers.",
+                replica.upstream.name,
             )
-        if replica not in self._lost:  # Its rollouts may move to a server that has been idle here.
-            self._watched &= {0}
-        self._lost.add(replica)
-        self._updating.discard(replica)
         return bool(others)
+
+    def is_outdated(self, position: int) -> bool:
+        return self._replicas[position].is_outdated
+
+    def outdated_names(self) -> set[str]:
+        return {replica.upstream.name for replica in self._replicas if replica.is_outdated}
+
+    def agrees(self, position: int) -> bool:
+        """Return False if the server last reported another version number than the trainer's."""
+        return self._replicas[position].agrees
+
+    def record_report(self, position: int, name: str, version: int) -> None:
+        """Record the version that a server has named for a call that it got at `version`.
+
+        A higher number is no sign of a restart, because a trainer may number its pushes itself.
+        """
+        replica = self._replicas[position]
+        reported = parse_unsigned(name)
+        # Before their first update, vLLM and SGLang report "default".
+        has_reverted = replica.reported is not None if reported is None else reported < version
+        replica.reported = reported
+        replica.agrees = reported in (None, version)
+        if has_reverted:
+            self._fire(replica, "reverted")
+
+    def _check_weights(self, replica: _Replica) -> None:
+        """Refuse a request to an outdated server as if that were down, so that its call waits."""
+        if replica.is_outdated:
+            self._has_held_calls = True
+            raise Refused(
+                wire.UNREACHABLE,
+                f"It may lack the current weights, because {replica.upstream.name} "
+                f"{weights.CAUSES[replica.cause]}. It gets no calls until the next weight update.",
+            )
+
+    def _best_remaining(self, rollout_id: str, current: int) -> int:
+        if healthy := self._healthy():
+            return int(placement.home(rollout_id, map(str, healthy)))
+        # Try each in turn, since any may come back first.
+        positions = range(len(self._replicas))
+        in_turn = [*positions[current + 1 :], *positions[: current + 1]]
+        return next((position for position in in_turn if not self.is_outdated(position)), current)
+
+    def _healthy(self) -> list[int]:
+        return [position for position, replica in enumerate(self._replicas) if replica.is_healthy]
+
+    # -- the trainer's messages ----------------------------------------------------------------
+
+    def follow(self, state: weights.WeightsState) -> None:
+        """Adopt the trainer's last push, and what other policy servers have found since."""
+        if state.push != self._push:
+            self._push = state.push
+            self.note_push(is_reset=not state.push)
+        for replica in self._replicas:
+            if state.is_outdated(replica.upstream.name):
+                replica.lifecycle.fire("missed")
+        self._keep_watching()
+
+    def note_push(self, *, is_reset: bool = False) -> None:
+        """Take all servers to have the trainer's weights, until one shows otherwise."""
+        self._has_held_calls = False
+        for replica in self._replicas:
+            replica.agrees |= replica.is_outdated  # Its last report was about the lost weights.
+            replica.lifecycle.fire("reset" if is_reset else "pushed")
+            replica.cause = "missed"
+            replica.avoid_until_s = -math.inf
 
     async def before_update(self) -> None:
         """Find out which servers are up, and so can receive the new weights."""
-        self._updating = set(self._used)
-        await self._check_updating()
-
-    async def _check_updating(self) -> None:
-        """Mark the servers that are down as lost, because they miss the current update."""
-
-        async def check(replica: int) -> None:
-            [server] = model_servers_at((), self.upstreams[replica].client, None)
-            if not await server.responds():
-                self.mark_lost(replica)
-
-        if len(self.upstreams) > 1:
-            await asyncio.gather(*map(check, self._updating))
+        # The trainer's push cannot have passed over the only server.
+        checked = self._replicas if len(self._replicas) > 1 else []
+        healths = await self._healths(checked)
+        self._before_update = {it: it.refusals for it in checked if healths[it] == "responds"}
 
     async def confirm_update(self) -> None:
-        """Record that the servers that were up throughout the update have the new weights."""
-        await self._check_updating()
-        updated, self._updating = self._updating, set()
-        if updated:  # The trainer may repeat its message.
-            self._lost -= updated
-            self._watched, self._used_since_update = updated & self._used_since_update, {0}
-        for replica in updated:
-            self._avoid_until_s[replica] = -math.inf
+        """Mark the servers that the trainer's push cannot have reached as outdated.
 
-    def _best_remaining(self, rollout_id: str, current: int) -> int:
-        if not (healthy := self._healthy()):  # Try each in turn, since any may come back first.
-            return (current + 1) % len(self.upstreams)
-        best = [replica for replica in healthy if not self._may_be_stale(replica)] or healthy
-        return current if current in best else int(placement.home(rollout_id, map(str, best)))
+        A push may pass over a server that is down. If that leaves none, it must have waited for
+        them or restarted them.
+        """
+        healths = await self._healths(self._replicas)
+        before = self._before_update
+        steady = [replica for replica, refusals in before.items() if replica.refusals == refusals]
+        candidates = steady or list(before) or self._replicas
+        reached = [replica for replica in candidates if healths[replica] == "responds"]
+        for replica in self._replicas:
+            if replica not in (reached or candidates):
+                self._fire(replica, "missed")
 
-    def _may_be_stale(self, replica: int) -> bool:
-        return replica in self._lost and self._has_updates()
+    async def check(self, message: weights.CheckModels) -> weights.ModelsReport:
+        """Tell the trainer which servers are outdated, and whether they can take a push now."""
+        used = [replica for replica in self._replicas if replica.is_used]
+        healths = await self._healths([it for it in used if it.is_outdated or message.checks_all])
+        outdated = tuple(
+            weights.OutdatedServer(it.upstream.name, it.cause, healths.get(it) == "responds")
+            for it in self._replicas
+            if it.is_outdated
+        )
+        is_blocked = self._has_held_calls and len(outdated) == len(self._replicas)
+        return weights.ModelsReport(self._push, outdated, is_blocked)
 
-    def _is_healthy(self, replica: int) -> bool:
-        return self._avoid_until_s[replica] <= now_s()
+    # -- restarts ------------------------------------------------------------------------------
 
-    def _healthy(self) -> list[int]:
-        return list(filter(self._is_healthy, range(len(self.upstreams))))
+    def _note_refusal(self, replica: _Replica) -> None:
+        replica.refusals += 1
+        self._fire(replica, "refused")
+
+    def _fire(self, replica: _Replica, cause: weights.OutdatedCause) -> None:
+        was_outdated = replica.is_outdated
+        replica.lifecycle.fire(cause)
+        if replica.is_outdated and not was_outdated:
+            replica.cause = cause
+            log.warning(
+                "No calls go to %s until it gets the weights again, because it %s.",
+                replica.upstream.name,
+                weights.CAUSES[cause],
+            )
+
+    async def _healths(self, replicas: Collection[_Replica]) -> dict[_Replica, Health]:
+        async def health_of(replica: _Replica) -> Health:
+            health = await replica.admin.health()
+            if health == "refuses":
+                self._note_refusal(replica)
+            return health
+
+        return dict(zip(replicas, await asyncio.gather(*map(health_of, replicas)), strict=True))
+
+    def _keep_watching(self) -> None:
+        """From the first push on, also notice a restart during which no call is sent."""
+        if self._watchers or self._replicas[0].lifecycle.state == "as_started":
+            return
+        watchers = [*map(self._watch, self._replicas), *map(self._watch_worker, self._workers)]
+        self._watchers = [asyncio.create_task(watcher) for watcher in watchers]
+
+    async def _watch(self, replica: _Replica) -> None:
+        while True:
+            # The idle servers share one check per period. In a job, others watch them closely.
+            periods = 1 if replica.is_used else len(self._replicas) - 1
+            await asyncio.sleep(periods * WATCH_EVERY_S)
+            if replica.lifecycle.state == "current":
+                await self._healths([replica])
+
+    async def _watch_worker(self, worker: ModelServer) -> None:
+        """Mark the routers as outdated once a worker is back. Until then they pass it over."""
+        has_refused = False
+        while True:
+            await asyncio.sleep(WATCH_EVERY_S)
+            health = await worker.health()
+            if health == "responds" and has_refused:
+                for replica in self._replicas:
+                    self._fire(replica, "refused")
+            has_refused = health == "refuses" or (has_refused and health == "fails")

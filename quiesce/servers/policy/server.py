@@ -65,7 +65,7 @@ from quiesce.servers.http.asgi import (
 )
 from quiesce.servers.http.reply_cache import ReplyCache
 from quiesce.servers.policy import ledger as ledgers
-from quiesce.servers.policy.capture import CallVersions, Capture, StoreRow
+from quiesce.servers.policy.capture import CallVersions, Capture, StoreRow, reported_version
 from quiesce.servers.policy.hidden_aborts import is_hidden_abort
 from quiesce.servers.policy.ledger import CallLedger, LedgerCall
 from quiesce.servers.policy.loop_request import LoopRequest, read_request
@@ -87,6 +87,7 @@ from quiesce.servers.policy.token_log import TokenLog
 from quiesce.servers.policy.tokens.generation import (
     NOT_SERVED,
     CallAttempt,
+    OutdatedWeights,
     TokenGenerator,
     TokenReply,
 )
@@ -202,8 +203,9 @@ class PolicyServerCore(Part[CallLedger]):
             settings.versioned_fields or {},
             reset_cache=settings.reset_cache,
         )
+        workers = servers if settings.model_servers else []
         on_first_use = partial(self._on_first_use, replicas)
-        self._replicas = ModelReplicas(upstreams, on_first_use, self._updates.has_updates)
+        self._replicas = ModelReplicas(upstreams, workers, on_first_use)
         self.gate.on_weights = self._follow_weights
         self._recovery_cache = RecoveryCache[CallLedger](
             self.gate, self._on_recall, lambda _, saved: saved.tokens
@@ -229,7 +231,10 @@ class PolicyServerCore(Part[CallLedger]):
             weights.FREEZE: Route(wire.Control, self._freezer.freeze),
             weights.ABORT_GENERATIONS: Route(wire.Control, self._abort_generations),
             weights.BEFORE_UPDATE: Route(weights.BeforeUpdate, self._before_update),
-            weights.AFTER_UPDATE: Route(wire.Control, self._updates.after_update),
+            weights.AFTER_UPDATE: Route(wire.Control, self._after_update),
+            weights.CHECK_MODELS: Route(
+                weights.CheckModels, self._replicas.check, response_type=weights.ModelsReport
+            ),
             weights.POLICY_VERSION: Route(weights.NewWeights, self._new_weights),
             f"{wire.CHECKPOINT}/status": Route(wire.Control, self._status),
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
@@ -247,6 +252,7 @@ class PolicyServerCore(Part[CallLedger]):
     @policy_version.setter
     def policy_version(self, version: int) -> None:
         self._updates.version = version
+        self._replicas.note_push()
 
     def capabilities(self) -> wire.Capabilities:
         """Describe this server to the trainer: its kind, name and how it is saved."""
@@ -263,6 +269,7 @@ class PolicyServerCore(Part[CallLedger]):
         if self._token_log is not None:
             self._token_log.close()
         self._freezer.close()
+        self._replicas.close()
         for upstream in self._replicas.upstreams:
             await upstream.client.aclose()
 
@@ -673,7 +680,7 @@ class PolicyServerCore(Part[CallLedger]):
 
     def _label(self, request: LoopRequest, replica: int, version: int) -> int:
         """Return `version`, unless the model server or the requested model may be outdated."""
-        if not self._replicas.has_current_weights(replica):
+        if not self._replicas.agrees(replica):
             return weights.UNKNOWN_VERSION
         is_outdated = self._updates.is_superseded(str((request.options or {}).get("model")))
         return weights.UNKNOWN_VERSION if is_outdated else version
@@ -738,16 +745,17 @@ class PolicyServerCore(Part[CallLedger]):
             if self._token_log is not None:
                 self._token_log.note_change(caller.rollout_id)
 
-        def on_report(reported: int) -> None:
-            if (current := self._updates.current()) != weights.UNKNOWN_VERSION:
-                self._replicas.record_report(replica, agrees=reported == current)
+        def is_outdated(reported: str) -> bool:
+            if reported and self._updates.current() == version != weights.UNKNOWN_VERSION:
+                self._replicas.record_report(replica, reported, version)
+            return self._replicas.is_outdated(replica)
 
         attempt = CallAttempt(
             request=request, loop_request=loop_request, upstream=self._replicas.upstreams[replica],
             stream=call.stream, tokens=ledger.tokens, number=number,
             incarnation=caller.run.incarnation, row=call.row, before_send=before_send,
             version=lambda: self._label(loop_request, replica, self._updates.current()),
-            on_report=on_report, until_unfrozen=until_unfrozen, timer=timer,
+            is_outdated=is_outdated, until_unfrozen=until_unfrozen, timer=timer,
             until_tokens_known=until_tokens_known, on_change=on_change,
         )  # fmt: skip
         try:
@@ -805,6 +813,12 @@ class PolicyServerCore(Part[CallLedger]):
                 if ledger.lost_streams[attempt.number] % TRIES:
                     raise Refused(wire.GENERATION_ABORTED, refusal.detail) from refusal
             raise
+        is_turn = attempt.loop_request.is_trained and generates(attempt.request.scope)
+        if is_turn and model_reply.succeeded:
+            reported = await offload_if(model_reply.is_long, partial(reported_version, model_reply))
+            if attempt.is_outdated(reported):
+                attempt.note_interruption()
+                raise OutdatedWeights(attempt.upstream.name)
         if await is_hidden_abort(model_reply, attempt.send, self._is_model_paused):
             attempt.note_interruption()
             raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
@@ -853,6 +867,7 @@ class PolicyServerCore(Part[CallLedger]):
     ) -> None:
         """Adopt the trainer's weight version, and resume model servers that were left paused."""
         self._updates.follow(before, now)
+        self._replicas.follow(now)
         self._freezer.recover()
 
     async def _before_update(self, message: weights.BeforeUpdate) -> wire.Report:
@@ -872,6 +887,11 @@ class PolicyServerCore(Part[CallLedger]):
                     self.name,
                 )
         await asyncio.gather(self._updates.before_update(), self._replicas.before_update())
+        return self.gate.status()
+
+    async def _after_update(self, message: wire.Control) -> wire.Report:
+        """Reset the prefix caches. That of an outdated server can wait for its next update."""
+        await self._updates.after_update(message, self._replicas.outdated_names())
         return self.gate.status()
 
     async def _abort_generations(self, message: wire.Control) -> wire.Report:
@@ -905,8 +925,9 @@ class PolicyServerCore(Part[CallLedger]):
                 f"{message.label} was superseded by another job, or by a newer save, pause or "
                 f"restore ({current}).",
             )
-        self.policy_version = message.policy_version
-        await self._replicas.confirm_update()
+        self._updates.version = message.policy_version
+        if message.policy_version != weights.UNKNOWN_VERSION:
+            await self._replicas.confirm_update()
         return self.gate.status()
 
     async def _retire(self, message: wire.Retire) -> wire.Report:

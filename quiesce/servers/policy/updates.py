@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from itertools import compress
 from typing import Any
@@ -13,10 +13,12 @@ from attrs import define, field
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
-from quiesce.participants.gym.client.client import gather_all
+from quiesce.fsm.running.timing import now_s
+from quiesce.participants.gym.client.client import gather_all, gather_refusals
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.weights import (
     CACHE_NOT_RESET,
+    CACHE_STALE,
     CANNOT_FREEZE,
     UNKNOWN_VERSION,
     WeightsState,
@@ -99,11 +101,6 @@ class Updates:
         states = (server.is_paused(is_vllm=is_vllm) for server in self._in_use[1:])
         return any(await asyncio.gather(*states))
 
-    def has_updates(self) -> bool:
-        """Return whether the job has set a version, so a restarted model server may be outdated."""
-        state = self._gate.weights
-        return self.version != 0 or (state is not None and state.version is not None)
-
     def current(self) -> int:
         """Return the version of the weights that the model servers generate with now.
 
@@ -143,17 +140,29 @@ class Updates:
         """Remember which models are served, to detect any that the weight update adds."""
         self._models_before = await self._model_names()
 
-    async def after_update(self, message: wire.Control) -> wire.Report:
-        """Check for added models, and reset the caches. Raises Refused(cache_not_reset)."""
-        late = Refused(CACHE_NOT_RESET, "a model server has not reset its prefix cache in time")
-        work = asyncio.create_task(self._after_update())
+    async def after_update(self, message: wire.Control, skipped: Collection[str] = ()) -> None:
+        """Check for added models, and reset the caches of all servers not named in `skipped`.
+
+        Raises Refused(cache_stale) or Refused(cache_not_reset).
+        """
+        late = Refused(
+            CACHE_STALE,
+            "a model server did not reset its prefix cache in time: raise lease_s to wait longer",
+        )
+        # The last try gets some time, so that the error can name its cause.
+        until_s = now_s() + 0.8 * message.timeout_s
+        work = asyncio.create_task(self._after_update(skipped, until_s))
         try:
             await wait_before_timeout(message, work, late)
+        except Refused as refusal:
+            # A salt or an adapter's name keeps each version's entries in the cache apart.
+            if self._fields or self._superseded:
+                raise Refused(CACHE_NOT_RESET, refusal.detail) from refusal
+            raise
         finally:
             work.cancel()
-        return self._gate.status()
 
-    async def _after_update(self) -> None:
+    async def _after_update(self, skipped: Collection[str], until_s: float) -> None:
         """After a weight update, check for new model names, and reset caches if configured.
 
         If the update added a model, such as a LoRA adapter, the earlier ones are marked as
@@ -168,7 +177,12 @@ class Updates:
                 )  # fmt: skip
             self._superseded = self._models_before
         if self._reset_cache:
-            await gather_all({str(n): s.reset_cache() for n, s in enumerate(self._servers)})
+            servers = {it.name: it for it in self._servers if it.name not in skipped}
+            resets = {name: server.reset_cache(until_s) for name, server in servers.items()}
+            if refusals := (await gather_refusals(resets)).values():
+                is_stale = any(refusal.code == CACHE_STALE for refusal in refusals)
+                detail = "; ".join(refusal.detail for refusal in refusals)
+                raise Refused(CACHE_STALE if is_stale else CACHE_NOT_RESET, detail)
 
     async def _model_names(self) -> frozenset[str]:
         """Return the model ids that the model servers list, to detect newly added ones.

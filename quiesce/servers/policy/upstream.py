@@ -31,8 +31,10 @@ from quiesce.models.apis.prompts import (
 )
 from quiesce.participants.gym.client.connections import (
     NEW_CONNECTION,
+    ON_REFUSED,
     ConnectionPool,
     complete_request,
+    is_refusal,
     no_cookies,
     with_login,
 )
@@ -203,6 +205,11 @@ class Upstream:
     Args:
         adds_fields: Whether to add capture fields to the requests of agent loops.
         inner: An httpx transport to use instead of the network.
+
+    Attributes:
+        check_weights: Called before each request that uses the model, and raises Refused if the
+            server may have other weights than the trainer's.
+        on_refused: Called when the server refuses a connection.
     """
 
     def __init__(
@@ -217,6 +224,8 @@ class Upstream:
             cookies=no_cookies(),
         )
         self.name = f"the model server {redacted_url(str(self.client.base_url))}"
+        self.check_weights: Callable[[], None] = lambda: None
+        self.on_refused: Callable[[], None] = lambda: None
         self._adds_fields = adds_fields
         self._headers = [(name.lower(), value) for name, value in self.client.headers.raw]
         self._url_below = functools.lru_cache(MAX_KINDS)(self._url_below_upstream)
@@ -421,6 +430,7 @@ class Upstream:
         """
         tries = 1
         while True:
+            self.check_weights()
             try:
                 result = await send(tries > 1)
             except _LOST as error:
@@ -461,11 +471,25 @@ class Upstream:
         headers = [pair for pair in headers if pair[0].decode("latin-1") not in _OURS]
         own_headers = dict(headers)
         headers = [pair for pair in self._headers if pair[0] not in own_headers] + headers
-        extensions = {"timeout": _NO_TIMEOUT, NEW_CONNECTION: new_connection}
+        extensions = {
+            "timeout": _NO_TIMEOUT,
+            NEW_CONNECTION: new_connection,
+            ON_REFUSED: self._before_reconnecting,
+        }
         outgoing = complete_request(method, url, headers, body, extensions)
-        response = await self._transport.handle_async_request(with_login(outgoing))
+        try:
+            response = await self._transport.handle_async_request(with_login(outgoing))
+        except httpx.ConnectError as error:
+            if is_refusal(error):
+                self.on_refused()
+            raise
         response.request = outgoing
         return response
+
+    def _before_reconnecting(self) -> None:
+        """Keep the transport's own retries from reaching a server that has just restarted."""
+        self.on_refused()
+        self.check_weights()
 
     def _url_of(self, request: Request) -> httpx.URL:
         """Return the model server's URL for an incoming request."""

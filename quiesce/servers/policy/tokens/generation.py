@@ -58,7 +58,7 @@ from quiesce.servers.policy.tokens.live import HEAD, KEEP_ALIVE_S, LiveSample
 from quiesce.servers.policy.tokens.proof import Differs, proven, serves_chats
 from quiesce.servers.policy.upstream import Upstream, content_of
 from quiesce.util.logs import logger
-from quiesce.util.reply import IDENTITY_FIELDS, Reply, parse_unsigned
+from quiesce.util.reply import IDENTITY_FIELDS, Reply
 
 log = logger("quiesce.gym.policy.tokens")
 
@@ -83,7 +83,8 @@ class CallAttempt:
         number: The call's position in its rollout.
         row: The key of its capture row.
         version: Returns the version of the weights that generate for this call right now.
-        on_report: Called with the version number that the model server reports for its last token.
+        is_outdated: Takes the version that the model server reports for its last token, or "".
+            Returns whether that server may have lost the trainer's weights.
         before_send: Raises Refused if a generation may no longer begin.
         until_unfrozen: Waits out a pause that has frozen this call, and may change the weights.
         until_tokens_known: Waits for the tokens that an earlier process has logged.
@@ -101,7 +102,7 @@ class CallAttempt:
     row: str
     timer: CallTimer
     version: Callable[[], int]
-    on_report: Callable[[int], None]
+    is_outdated: Callable[[str], bool]
     before_send: Callable[[], None]
     until_unfrozen: Callable[[], Awaitable[None]]
     until_tokens_known: Callable[[], Awaitable[None]]
@@ -168,6 +169,13 @@ class TokenReply:
     columns: dict[str, Any]
     is_regenerated: bool
     cut: Callable[[float], Awaitable[TokenReply | ModelReply]] | None = None
+
+
+class OutdatedWeights(Refused):
+    """A sample may come from other weights than the trainer's, so its call is sent again."""
+
+    def __init__(self, server: str) -> None:
+        super().__init__(wire.GENERATION_ABORTED, f"{server} may have lost the current weights")
 
 
 class _TurnedAway(Refused):
@@ -315,7 +323,12 @@ class TokenGenerator:
             progress.finish_reason = progress.finish_reason or "length"
         sample = self._live_sample(call, rendered, progress)
         if not progress.finish_reason:
-            routed_experts = await _generate_until_closed(call, rendered, progress, sample)
+            try:
+                routed_experts = await _generate_until_closed(call, rendered, progress, sample)
+            except OutdatedWeights:
+                # vLLM reports a version only at the end, so no earlier token can be trusted.
+                self._discard(call, "its model server may have lost the current weights")
+                raise
         generated = TokenChunk(
             progress.ids.tolist(), progress.logprobs.tolist(), progress.finish_reason,
             # The experts of a prefix were recomputed, so they may not be those that sampled it.
@@ -478,8 +491,8 @@ async def _generate_rest(
             progress.extend(chunk.ids, chunk.logprobs, chunk.details)
             progress.worked_s = call.timer.read_s()
             length, reported = len(progress.ids) - start, chunk.versions or reported
-            if chunk.versions and (latest := parse_unsigned(chunk.versions[-1][0])) is not None:
-                call.on_report(latest)
+            if call.is_outdated(chunk.versions[-1][0] if chunk.versions else header):
+                raise OutdatedWeights(call.upstream.name)
             if chunk.ids or chunk.versions:
                 versions = CallVersions(first, call.version()).reported_as(header)
                 is_complete = sum(span.length for span in reported) == length
