@@ -35,8 +35,7 @@ def main():
     ) as job:
         weights = dict(np.load(f"step_{job.step}.npz")) if job.step else initial_weights()
         for step in range(job.step + 1, STEPS + 1):
-            with job.new_weights():
-                push(weights)
+            job.new_weights(partial(push, weights))
             groups = job.play(step, tasks(step))
             batch = padded_batch([rollout for group in groups for rollout in group])
             rewards = np.array([[rollout.reward for rollout in group] for group in groups])

@@ -144,7 +144,7 @@ class ModelServer:
             self.running.clear()
         elif path.endswith(("/resume", "/continue_generation")):
             self.running.set()
-        elif path == "/reset_prefix_cache":
+        elif path in ("/reset_prefix_cache", "/flush_cache"):
             self._cached.clear()
         elif path == "/is_paused":
             reply = {"is_paused": not self.running.is_set()}

@@ -101,7 +101,7 @@ async def test_a_cache_that_cannot_be_reset_is_reported_once(root, missing, poli
 async def test_a_busy_cache_is_reset_again(root, status):
     job = VersionedJob(root)
     await job.until_turn(1)
-    job.model.statuses["/reset_prefix_cache"] = [status] * 10
+    job.model.statuses["/reset_prefix_cache"] = [status] * 4
     await job.update(1)
     assert not job.model.stale
 

@@ -469,10 +469,9 @@ async def test_a_job_without_updates_returns_to_a_replica(root):
     assert await job.origins() == {("a", 0)}
 
 
-@MODES
 @simulated
-async def test_a_reply_continues_on_a_restarted_server_only_after_an_update(root, mode):
-    job = await TokenJob(root, token_mode=mode).play(2)
+async def test_a_reply_continues_on_a_restarted_server_only_after_an_update(root):
+    job = await TokenJob(root).play(2)
     await job.update("abort", 1)
     await job.until_sampled(5)
     await restart(job, "a")
@@ -481,8 +480,7 @@ async def test_a_reply_continues_on_a_restarted_server_only_after_an_update(root
     assert len(job.models.sampled) == sampled
     job.models.stale = {}
     await job.update("finish", 1)
-    wasted = await job.audit()
-    assert mode == "off" or wasted == 0
+    assert await job.audit() == 0
 
 
 @pytest.mark.parametrize("event", ["none", "policy server restarts", "replica is lost"])

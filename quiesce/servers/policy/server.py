@@ -1067,7 +1067,7 @@ class PolicyServer(PolicyServerCore):
         root: The snapshot root.
         token: The bearer token of the control routes.
         policy_version: The version of the weights until the trainer sets one. The attribute of this
-            name may be set at any time.
+            name may be set at any time, which says that every model server has those weights.
         tokens: "wanted" passes on replies without token ids or logprobs, and marks their rows.
             "required" refuses them. "given" adds nothing to requests, and captures what is there.
         token_mode: "auto" generates from token ids if the model server can, so that interrupted

@@ -33,6 +33,7 @@ FAULTS = {
     "judge_overload": 0.5,
     "model_broken": 0.5,
     "model_unreachable": 0.5,
+    "model_restart": 2,
     "judge_broken": 0.5,
     "judge_unreachable": 0.5,
 }

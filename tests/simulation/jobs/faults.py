@@ -14,6 +14,8 @@ from tests.simulation.story import now_s
 from tests.simulation.trainer import until_death
 
 GRACE_S = 30.0
+MODEL_START_S = 5.0
+ON_DISK = -2  # the version of the weights that a model server starts with
 
 
 async def crash(machine: Machine, _: Event) -> None:
@@ -73,7 +75,19 @@ async def _refuse(server: str, error: str, machine: Machine, event: Event) -> No
     await asyncio.sleep(event.for_s)
 
 
+async def _restart_model(machine: Machine, event: Event) -> None:
+    setup = machine.case.setup
+    # A fork follows its step, when the job may no longer push. A judge there would be held too.
+    if setup.entry == "run" or setup.forks or setup.judge == "on_policy_server":
+        return
+    down_s = max(event.for_s, MODEL_START_S)
+    machine.outages.append(Outage("policy", "restart", now_s(), now_s() + down_s))
+    machine.provider.version = ON_DISK
+    await asyncio.sleep(down_s)
+
+
 OF_PROVIDERS = {
+    "model_restart": _restart_model,
     "rate_limit": partial(_refuse, "policy", "rate_limit"),
     "model_outage": partial(_refuse, "policy", "outage"),
     "no_credit": partial(_refuse, "policy", "no_credit"),

@@ -17,7 +17,14 @@ NOTICE_S = 1.0  # A fault may take this long to reach a call.
 
 
 def is_explained(reply: Completion, job: Execution) -> bool:
-    causes = _was_killed, _was_aborted, failed_in_outage, followed_refusal, may_start_over
+    causes = (
+        _was_killed,
+        _was_aborted,
+        _met_restart,
+        failed_in_outage,
+        followed_refusal,
+        may_start_over,
+    )
     return _followed_lost_command(reply, job) or any(cause(reply, job) for cause in causes)
 
 
@@ -120,6 +127,14 @@ def _was_aborted(reply: Completion, job: Execution) -> bool:
     return job.machine.case.setup.generations == "abort" and any(
         start_s <= min(read_s, _replaced_s(reply, job)) and reply.began_s < end_s + PUSH_S
         for start_s, end_s in job.record.updates_s
+    )
+
+
+def _met_restart(reply: Completion, job: Execution) -> bool:
+    """Return whether the model server's process ended while it generated the reply."""
+    return reply.model == "policy" and any(
+        it.error == "restart" and reply.began_s <= it.began_s <= reply.ended_s + NOTICE_S
+        for it in job.machine.outages
     )
 
 

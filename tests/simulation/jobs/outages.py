@@ -6,6 +6,7 @@ Each leaves evidence that no sample has caused it: the server is unreachable, fa
 
 from __future__ import annotations
 
+import errno
 import json
 import math
 import re
@@ -91,7 +92,7 @@ class Outage:
 
     Attributes:
         server: A value of `SERVERS`.
-        error: A key of `ERRORS`, or "unreachable".
+        error: A key of `ERRORS`, "unreachable", or "restart" for a model server that is down.
         refused: The caller and the time of each request that it has refused.
     """
 
@@ -108,6 +109,8 @@ class Outage:
             return False
         if server == "tool":
             return self.server == "tool"
+        if self.error == "restart":
+            return server == self.server and now_s() < self.ended_s
         if not request.url.path.endswith("/completions"):
             return False
         if self.error != "unreachable":
@@ -118,7 +121,10 @@ class Outage:
 
     def refuse(self, request: httpx.Request) -> httpx.Response:
         self.refused.append((caller_of(request.content), now_s()))
-        if self.error == "unreachable":
+        if self.error == "unreachable" and self.server == "policy":  # It keeps its weights.
+            cause = OSError(errno.EHOSTUNREACH, "No route to host")
+            raise httpx.ConnectError(str(cause), request=request) from cause
+        if self.error in ("unreachable", "restart"):
             raise httpx.ConnectError("Connection refused", request=request)
         headers = {
             "rate_limit": {"retry-after": str(max(1, math.ceil(self.ended_s - now_s())))},

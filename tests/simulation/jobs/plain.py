@@ -112,8 +112,8 @@ class PlainJob(contextlib.nullcontext):
         user.ask_policy = ask
         return await _rollout(user, task, 0)
 
-    def new_weights(self, *, generations):
-        return contextlib.nullcontext()
+    async def new_weights(self, push, *, generations):
+        await push()
 
     async def checkpoint(self, save):
         await save()

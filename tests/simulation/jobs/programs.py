@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import itertools
 import json
 import math
 from functools import partial
@@ -134,6 +135,26 @@ def new_job(machine: Machine) -> quiesce.Job:
     )
 
 
+async def _push_weights(job, machine: Machine, record: Record) -> None:
+    requested_s = now_s()
+    record.updates_s.append((requested_s, requested_s + MODEL_S))
+    pushes = itertools.count()
+
+    async def push():
+        if next(pushes):  # The job has held the rollouts again, for a restarted server.
+            record.updates_s.append((now_s() - MODEL_S, now_s()))
+        else:
+            record.updates_s[-1] = requested_s, now_s()
+        for versions in record.weights_of_extras.values():
+            versions.add(job.step)
+        await asyncio.sleep(PUSH_S)
+        if any(it.error == "restart" and now_s() < it.ended_s for it in machine.outages):
+            raise ConnectionRefusedError
+        machine.provider.version = job.step
+
+    await job.new_weights(push, generations=machine.case.setup.generations)
+
+
 async def train(job, machine: Machine, record: Record) -> None:
     """Train with a `Job`, or with the `PlainJob` that stands in for it."""
     setup = machine.case.setup
@@ -143,16 +164,6 @@ async def train(job, machine: Machine, record: Record) -> None:
     async def played():
         for step in range(job.step + 1, setup.steps + 1):
             yield await job.play(step, tasks[(step - 1) * per_step :][:per_step])
-
-    async def push_weights():
-        requested_s = now_s()
-        record.updates_s.append((requested_s, requested_s + MODEL_S))
-        async with job.new_weights(generations=setup.generations):
-            record.updates_s[-1] = requested_s, now_s()
-            for versions in record.weights_of_extras.values():
-                versions.add(job.step)
-            await asyncio.sleep(PUSH_S)
-            machine.provider.version = job.step
 
     async def write_checkpoint():
         await asyncio.sleep(CHECKPOINT_S)
@@ -173,7 +184,7 @@ async def train(job, machine: Machine, record: Record) -> None:
         record.trained = list(record.checkpoints[job.step])
         for name in record.weights_of_extras.keys() - record.extras.keys():
             record.outdated_extras += record.weights_of_extras.pop(name) != {job.step}
-        await push_weights()
+        await _push_weights(job, machine, record)
         if setup.evaluates and "test" not in record.extras:
             background.create_task(evaluate())
         async for groups in played() if setup.entry == "play" else streamed():
@@ -189,7 +200,7 @@ async def train(job, machine: Machine, record: Record) -> None:
                     forks = await job.fork(group[0], turn, actions=FORK_ACTIONS)
                     record.extras["fork"] = record.receive(forks, "fork")
             await asyncio.sleep(TRAIN_S)
-            await push_weights()
+            await _push_weights(job, machine, record)
             if job.step % setup.checkpoint_every == 0:
                 await job.checkpoint(write_checkpoint)
 

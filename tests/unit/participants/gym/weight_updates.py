@@ -24,7 +24,7 @@ class WeightUpdateHarness(GymHarness):
     """The three servers, and an engine that holds them."""
 
     def __init__(self, root: Path, loop: Any = play, routes: Any = "vllm", **settings: Any) -> None:
-        self.model = ModelServer(3, ["/is_paused", "/v1/models", "/reset_prefix_cache"])
+        self.model = ModelServer(3, ["/is_paused", "/v1/models"])
         super().__init__(root, loop, self.model, {"pause_routes": routes}, **settings)
         self.engine = SnapshotEngine(CONFIG, FolderStore(root), [Gym([self.actor])])
 
