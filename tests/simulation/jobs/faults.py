@@ -80,10 +80,12 @@ async def _restart_model(machine: Machine, event: Event) -> None:
     # A fork follows its step, when the job may no longer push. A judge there would be held too.
     if setup.entry == "run" or setup.forks or setup.judge == "on_policy_server":
         return
+    if any(it.kind == "block_server" for it in machine.case.events):
+        return  # A policy server that is blocked throughout cannot notice it.
     down_s = max(event.for_s, MODEL_START_S)
     machine.outages.append(Outage("policy", "restart", now_s(), now_s() + down_s))
-    machine.provider.version = ON_DISK
     await asyncio.sleep(down_s)
+    machine.provider.version = ON_DISK
 
 
 OF_PROVIDERS = {

@@ -135,7 +135,10 @@ def new_job(machine: Machine) -> quiesce.Job:
     )
 
 
-async def _push_weights(job, machine: Machine, record: Record) -> None:
+async def _push_weights(job, machine: Machine, record: Record, *, is_first=False) -> None:
+    def is_down():
+        return any(it.error == "restart" and now_s() < it.ended_s for it in machine.outages)
+
     requested_s = now_s()
     record.updates_s.append((requested_s, requested_s + MODEL_S))
     pushes = itertools.count()
@@ -148,7 +151,9 @@ async def _push_weights(job, machine: Machine, record: Record) -> None:
         for versions in record.weights_of_extras.values():
             versions.add(job.step)
         await asyncio.sleep(PUSH_S)
-        if any(it.error == "restart" and now_s() < it.ended_s for it in machine.outages):
+        while is_first and is_down():  # noqa: ASYNC110  A trainer waits for its server at a start.
+            await asyncio.sleep(1)
+        if is_down():
             raise ConnectionRefusedError
         machine.provider.version = job.step
 
@@ -184,7 +189,7 @@ async def train(job, machine: Machine, record: Record) -> None:
         record.trained = list(record.checkpoints[job.step])
         for name in record.weights_of_extras.keys() - record.extras.keys():
             record.outdated_extras += record.weights_of_extras.pop(name) != {job.step}
-        await _push_weights(job, machine, record)
+        await _push_weights(job, machine, record, is_first=True)
         if setup.evaluates and "test" not in record.extras:
             background.create_task(evaluate())
         async for groups in played() if setup.entry == "play" else streamed():
