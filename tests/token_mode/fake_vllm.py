@@ -49,6 +49,8 @@ class Vllm(httpx.AsyncBaseTransport):
     def _route(self, path, body):
         if path == "/v1/models":
             return {"data": [{"id": "demo", "owned_by": "vllm", "max_model_len": 999}]}
+        if path == "/reset_prefix_cache":
+            return {"success": True}
         if path == "/tokenize":
             return {"tokens": list(map(ord, body["prompt"]))}
         if path == f"{CHAT}/render":
