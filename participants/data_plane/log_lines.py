@@ -35,6 +35,7 @@ LEDGER = "ledger"  # These lines are not indexed, because only a restore reads t
 SHARED_STATE = "shared"  # Nor are these, whose key is a rollout that uses shared state, or "".
 FILES = "files"  # Nor are these, with what `quiesce run` has appended to the file in their key.
 EXTERNAL = "external"  # In a journal line's tag, the sandbox states that it keeps from deletion.
+SENT = "sent"  # In a journal line's tag, how many model calls its rollout has sent.
 
 _dumps = json.JSONEncoder(separators=(",", ":")).encode
 

@@ -28,7 +28,7 @@ from quiesce.participants.data_plane.log_tail import (
     END_FACT,
     SavedTail,
     TailStart,
-    turns_after,
+    calls_after,
 )
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.participant import (
@@ -75,6 +75,7 @@ class LogPart(DataPlanePart):
         self._last_cut: Fence | None = None
         self._failed_cuts = 0
         self._later_turns: dict[str, int] = {}  # tokens by key, of the turns after the snapshot
+        self._later_sent: dict[str, str] = {}  # likewise, the tags that count sent calls
         self._replaced: dict[str, list[LoggedRow]] = {}  # the rows that a rollback puts back
         # The keys since the last part that was completely written, even if its save then failed.
         self._changed = {partition: set[str]() for partition in PARTITIONS}
@@ -157,8 +158,10 @@ class LogPart(DataPlanePart):
         with contextlib.suppress(KeyError, msgspec.ValidationError):
             facts = restore.snapshot.facts if restore.snapshot else {}
             end = msgspec.convert(facts[self.name][END_FACT], LogPosition)
-            count = partial(turns_after, self.plane.writer.folder, end)
-            self._later_turns |= await restore.in_thread(count)  # A second try finds no log.
+            count = partial(calls_after, self.plane.writer.folder, end)
+            turns, sent = await restore.in_thread(count)
+            self._later_turns |= turns  # A second try finds no log.
+            self._later_sent |= sent
         start = self._tail_start(restore)
         needed = start.position.name if start else ""
         await restore.in_thread(partial(self.plane.reader.remove_other_logs, but=needed))
@@ -171,11 +174,22 @@ class LogPart(DataPlanePart):
             raise SnapshotRejected(snapshot_id(restore), self.name, str(error)) from error
 
     async def restore(self, restore: Restore) -> Facts:
-        """Load the rows. `_lost_turns` has the tokens of each logged turn that they lack."""
+        """Load the rows.
+
+        `_lost_turns` has the tokens of each logged turn that they lack, and `_lost_sent` the tag of
+        each count of sent calls that they lack.
+        """
         facts = await self._restore_rows(restore)
         rows = self.plane.index.rows[CAPTURE]
         lost = [tokens for key, tokens in self._later_turns.items() if key not in rows]
-        return {**facts, "_lost_turns": lost, "_damaged_journals": self._damaged_journals}
+        loaded = self._tail_keys.get(JOURNAL, set()) & self.plane.index.rows[JOURNAL].keys()
+        tags = {key: self.plane.index.rows[JOURNAL][key].summary.tag for key in loaded}
+        return {
+            **facts,
+            "_lost_turns": lost,
+            "_lost_sent": {key: it for key, it in self._later_sent.items() if it != tags.get(key)},
+            "_damaged_journals": self._damaged_journals,
+        }
 
     async def _restore_rows(self, restore: Restore) -> Facts:
         """Load the snapshot's rows, and then those of its tail."""
@@ -254,6 +268,7 @@ class LogPart(DataPlanePart):
     async def resume(self, attempt: Attempt | Restore) -> None:
         await super().resume(attempt)
         self._later_turns = {}
+        self._later_sent = {}
         self._replaced = {}
 
     async def rollback(self, restore: Restore) -> None:

@@ -18,6 +18,7 @@ import msgspec
 
 from quiesce.participants.data_plane.log_lines import (
     LEDGER,
+    SENT,
     SHARED_STATE,
     LineHead,
     head_of,
@@ -178,15 +179,22 @@ class SavedTail:
                 yield line_id, content
 
 
-def turns_after(folder: Path, position: LogPosition) -> dict[str, int]:
-    """Return the tokens of each later model call, by its key, as far as the log can be read."""
+def calls_after(folder: Path, position: LogPosition) -> tuple[dict[str, int], dict[str, str]]:
+    """Return what the log has of later model calls, as far as it can be read.
+
+    Returns:
+        The tokens of each turn, and the last tag that counts each history's sent calls, by key.
+    """
     turns = {}
+    sent = {}
     with contextlib.suppress(OSError, ValueError):
         for _, content in lines_after(folder, position, None):  # A count needs no signature.
             head = head_of(content)
             if head.partition == CAPTURE and f"/{SHARED}" not in head.summary.key:
                 turns[head.summary.key] = head.summary.tokens
-    return turns
+            elif head.summary.tag.startswith(f'{{"{SENT}":'):
+                sent[head.summary.key] = head.summary.tag
+    return turns, sent
 
 
 def _change_in(content: bytes) -> LedgerChange:

@@ -509,6 +509,10 @@ class Journal:
         return len(self._entries)
 
     @property
+    def model_calls(self) -> int:
+        return sum(entry.call is not None for entry in self._entries)
+
+    @property
     def reached(self) -> int:
         """How far the run's calls have come. Only in a rerun is that less than `issued`."""
         return self.issued if self._order is None else self._furthest

@@ -331,6 +331,8 @@ class CallSender:
                     wire.SERVER_LOST,
                     f"The model server {min(reached)} was declared lost during a call.",
                 )
+            if self._router.sent_calls is not None:
+                self._router.sent_calls.add(self._run)
             outcome, _, never_sent = await self._send(entry, MODEL, request)
             await self._check_refusal(outcome)
             code = error_code_of(outcome)

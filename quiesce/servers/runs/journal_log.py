@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol.blob_lines import BlobLine
-from quiesce.participants.gym.protocol.log_keys import SLOW, journal_key
+from quiesce.participants.gym.protocol.log_keys import PROGRESS, SLOW, Progress, journal_key
 from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.replay.context import LIFETIMES
 from quiesce.servers.runs.rollout_states import ServerRun
@@ -49,7 +49,8 @@ class JournalChain:
         part = record.since(self.record) if self.record else None
         number, bases = (self._line_count, [self.last_id]) if part else (0, [])
         piece = journal_line(state, part or record, number).rstrip(b"\n")
-        line = json_line(JOURNAL, self._key, piece, bases, {SLOW: slow_reason(record) or ""})
+        tag = {SLOW: slow_reason(record) or "", PROGRESS: Progress.of(record)}
+        line = json_line(JOURNAL, self._key, piece, bases, tag)
         self._line_count = number + 1
         self.record = record
         self.version = state.journal.version

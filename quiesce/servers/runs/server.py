@@ -52,6 +52,7 @@ from quiesce.servers.runs.rollout_states import (
     build_run_reply,
 )
 from quiesce.servers.runs.saved import AgentPart, result_line
+from quiesce.servers.runs.sent_calls import SentCallLog
 from quiesce.servers.runs.service_router import ServiceRouter
 from quiesce.servers.runs.write_ahead import WriteAhead
 from quiesce.storage.journal.records import encode_journal
@@ -151,6 +152,8 @@ class RunServer[R: ServerRun](Part[SavedRun | RetainedResult]):
     def __init__(self, settings: RunSettings, own_app: App | None = None) -> None:
         self.name = settings.name
         self._router = router = _router_for(settings, own_app)
+        if settings.log is not None:
+            router.sent_calls = SentCallLog(settings.log)
         if settings.trusts_addresses:
             self.trust_addresses()
         self._run_admission = Admission(settings.run_token, "run_token")

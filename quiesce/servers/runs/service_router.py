@@ -17,6 +17,7 @@ from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.servers.http.asgi import App, join_url
 from quiesce.servers.runs.options import Attach
 from quiesce.servers.runs.retries import Retries
+from quiesce.servers.runs.sent_calls import SentCallLog
 from quiesce.util.cancellation import CallCanceller
 
 NOTIFY_DELAY_S, NOTIFY_TIMEOUT_S = 0.1, 30.0
@@ -39,6 +40,7 @@ class ServiceRouter:
         reached: The services that have been reached at least once.
         groups: The name of each rollout's group.
         retries: Judges failed calls, and repeats them in a job.
+        sent_calls: Where a job notes each model call that is sent.
 
     Raises:
         ValueError: `policy` is not one of the services.
@@ -80,6 +82,7 @@ class ServiceRouter:
         self.parallel = parallel
         self._by_group = by_group
         self.groups: dict[str, str] = {}
+        self.sent_calls: SentCallLog | None = None
         self.retries = retries or Retries(repeats=False)
         self.locate = locate or (lambda _: None)
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
