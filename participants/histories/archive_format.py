@@ -30,7 +30,13 @@ from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row
 from quiesce.participants.data_plane.row_index import LoggedRow
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree, TokenSpans
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.histories.found import Head, StoredHistory, generated
+from quiesce.participants.histories.found import (
+    VERSION_COLUMNS,
+    Head,
+    StoredHistory,
+    generated,
+    versions_in,
+)
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.histories.images import filled_rows, with_images
 from quiesce.participants.histories.live import existing_rows
@@ -67,12 +73,17 @@ _SIGNATURE_BYTES = 100  # from its comma to the end of the line
 Depth = Literal["figures", "journal", "rows"]
 
 
-class _Row(msgspec.Struct):
-    """The archived token row of one model call."""
+class StoredRow(msgspec.Struct):
+    """The token row of one model call, as the archive and the row log store it."""
 
     key: str
     columns: dict[str, Any]
     packed: dict[str, Any] = {}
+
+    def version_columns(self) -> Row:
+        """Return what `versions_in` needs, without decoding any tokens."""
+        packed = {name: self.packed[name] for name in VERSION_COLUMNS if name in self.packed}
+        return self.columns | encoding.decode_columns(packed, {})
 
 
 class _Figures(msgspec.Struct):
@@ -87,6 +98,7 @@ class _Figures(msgspec.Struct):
     tokens: int | None
     error: str | None
     result: Any
+    traceback: str = ""
     compressed: bytes | None = None  # the details, unless they are members of the line
 
 
@@ -96,12 +108,12 @@ class _Calls(msgspec.Struct):
     journal: dict[str, Any] | None
     reply_prompts: list[Patch]
     sessions: dict[str, dict[str, Any]] = {}
+    rows: list[StoredRow] = []
 
 
-class _CallsWithRows(_Calls, kw_only=True):
-    """The recorded calls and the token rows of an archived rollout."""
+class _CallsWithRows(_Calls):
+    """The same with the token ids that the rows refer to."""
 
-    rows: list[_Row]
     chunks: list[Any] = []
 
 
@@ -200,6 +212,7 @@ def _figures(
         "tokens": generated_tokens,
         "error": history.error,
         "result": history.result,
+        **({"traceback": history.traceback} if history.traceback else {}),
     }
 
 
@@ -271,13 +284,14 @@ def decode_line(line: bytes, source: str, depth: Depth) -> StoredHistory:
     history = History(
         rollout_id=parsed.rollout_id, run=parsed.run, prompt=parsed.prompt, agent=parsed.agent,
         journal=journal, finished=True, result=parsed.result, error=parsed.error,
-        sessions={} if calls is None else calls.sessions,
+        traceback=parsed.traceback, sessions={} if calls is None else calls.sessions,
         rows=dict(_decode_rows(calls)) if isinstance(calls, _CallsWithRows) else {},
     )  # fmt: skip
     return StoredHistory(
         history=with_images(history), state="finished", source=source,
         incarnation=parsed.incarnation, kind=journal.kind,
         turns=parsed.turns, tokens=parsed.tokens,
+        versions=versions_in(row.version_columns() for row in calls.rows) if calls else (),
     )  # fmt: skip
 
 

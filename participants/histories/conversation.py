@@ -221,6 +221,7 @@ class Conversation(TypedDict):
     end: str
     result: Any
     error: str | None
+    traceback: str | None
     began: str | None
     took_s: float | None
     tokens: Tokens
@@ -264,6 +265,7 @@ def conversation(history: History) -> Conversation:
         rollout_id=history.rollout_id, run=history.run,
         task=without_pickle(value_of(journal.task)) if journal.task else None,
         end=history.end, result=history.result, error=history.error,
+        traceback=history.traceback or None,
         began=_start_time_iso(journal), took_s=reader.times.last_s,
         tokens=replies.total(turn["tokens"] for turn in reader.turns), notes=reader.notes,
         forks=[Branch(parent=fork.parent, turns=fork.turns) for fork in journal.forks],

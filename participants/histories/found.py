@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from attrs import frozen
@@ -16,6 +16,7 @@ if TYPE_CHECKING:  # every `quiesce` command imports this module
 State = Literal[
     "reserved", "running", "starts_over", "finished", "sealed", "claimed", "trained", "dropped"
 ]
+VERSION_COLUMNS = ("span_versions", "policy_version")  # Older rows have only the second.
 
 
 class Head(NamedTuple):
@@ -37,6 +38,8 @@ class StoredHistory:
         turns: The number of turns, if a source other than the journal gives it.
         tokens: The number of generated tokens, likewise.
         parent: The rollout that it was forked from, likewise.
+        step: The training step that it is played for, if the snapshot says so.
+        versions: The versions of the weights that have sampled its tokens, if they were read.
     """
 
     history: History
@@ -48,6 +51,8 @@ class StoredHistory:
     turns: int | None = None
     tokens: int | None = None
     parent: str | None = None
+    step: int | None = None
+    versions: tuple[int, ...] = ()
 
     @property
     def head(self) -> Head:
@@ -67,6 +72,25 @@ def generated(*rows: Mapping[str, Any]) -> int | None:
         sum(len(ids) for ids in columns if isinstance(ids, Sequence) and type(ids) is not str)
         or None
     )
+
+
+def versions_in(rows: Iterable[Mapping[str, Any]]) -> tuple[int, ...]:
+    """Return the distinct weight versions in these rows. -1 means unknown, unless it is alone."""
+    versions = set[int]()
+    for row in rows:
+        spans, label = map(row.get, VERSION_COLUMNS)
+        values = spans or label
+        listed = values if isinstance(values, Iterable) else [values]
+        versions.update(value for value in listed if type(value) is int)
+    return tuple(sorted(versions)) if max(versions, default=-1) >= 0 else ()
+
+
+def describe_versions(versions: Sequence[int]) -> str:
+    """Format what `versions_in` returns, such as "4", "4,6" or "?,4-6"."""
+    known = [version for version in versions if version >= 0]
+    is_range = len(known) > 2 and known[-1] - known[0] == len(known) - 1
+    parts = [f"{known[0]}-{known[-1]}"] if is_range else map(str, known)
+    return ",".join([*"?" * (len(known) < len(versions)), *parts])
 
 
 def names_of(head: Head) -> tuple[str, str, str]:

@@ -29,6 +29,7 @@ class History:
         finished: Whether its loop has ended, with `result` or `error`.
         result: What its loop returned.
         error: Why it ended without a result, if it did.
+        traceback: Where the agent raised that error, as the frames of a traceback, or "".
         prompt: The prompt's index in the controller's loader, if known.
         agent: The name of the agent that ran it, if known.
         rows: Its token-capture rows by key, as far as they were loaded. For a local rollout, the
@@ -43,6 +44,7 @@ class History:
     finished: bool = False
     result: Any = field(default=None, repr=False)
     error: str | None = None
+    traceback: str = field(default="", repr=False)
     prompt: int | None = None
     agent: str | None = None
     rows: Mapping[str, Row] = field(factory=dict, repr=False)
@@ -58,7 +60,7 @@ class History:
         journal = NO_JOURNAL if reply.journal is None else decode_journal(reply.journal)
         return cls(
             rollout_id=reply.rollout_id, run=reply.attempt_index, journal=journal,
-            finished=True, result=reply.result, error=reply.error, **known,
+            finished=True, result=reply.result, error=reply.error, traceback=reply.frames, **known,
         )  # fmt: skip
 
     @property

@@ -18,6 +18,7 @@ from attrs import evolve, frozen
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller.ledger import BEGAN_AFTER, MASKED, LedgerEntry, RolloutLedger
+from quiesce.participants.controller.loader import StepPosition
 from quiesce.participants.controller.participant import changed_records
 from quiesce.participants.controller.restoring import ControllerState, reopened
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
@@ -32,7 +33,7 @@ from quiesce.participants.gym.saved.chunked_records import join_increments, pars
 from quiesce.participants.gym.saved.programs import SAVE_POINTS
 from quiesce.participants.gym.saved.resources import EMPTY_LOG, LoggedRequests, SavedLog
 from quiesce.participants.histories.forking import ForkPoint
-from quiesce.participants.histories.found import StoredHistory, generated
+from quiesce.participants.histories.found import StoredHistory, generated, versions_in
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.histories.images import with_images
 from quiesce.participants.local import records as local_records
@@ -94,7 +95,14 @@ def _with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
         history = evolve(history, finished=True, result=_result(row), error=error)
     turns = turns if type(turns) is int else found.turns
     parent = row["parent"] if isinstance(row.get("parent"), str) else found.parent
-    return evolve(found, history=history, turns=turns, tokens=generated(row), parent=parent)
+    return evolve(
+        found,
+        history=history,
+        turns=turns,
+        tokens=generated(row),
+        parent=parent,
+        versions=versions_in([row]),
+    )
 
 
 def _result(row: Row) -> Any:
@@ -249,9 +257,16 @@ class _Snapshot:
         if (state := inspected.get("controller", {}).get("_state")) is not None:
             if self._tail:
                 state = self._add_tail(self._tail, state)
-            self._entries = list(state.ledger.entries())
-            for entry in self._entries:
-                self._add_entry(entry, state.forks.points.get(entry.group))
+            steps = _steps_of_prompts(state)
+            for entry in state.ledger.entries():
+                if (
+                    entry.is_side and entry.is_closed
+                ):  # It has been returned, and is in the archive.
+                    self._found.pop(entry.rollout_id, None)
+                    self._row_keys.pop(entry.rollout_id, None)
+                    continue
+                self._entries.append(entry)
+                self._add_entry(entry, state.forks.points.get(entry.group), steps.get(entry.prompt))
         self._add_start_overs(inspected, warn)
         if "data_plane" in parts:
             self._add_rows(parts["data_plane"])
@@ -319,7 +334,7 @@ class _Snapshot:
         """Return whether the named agent server runs programs or agent loops."""
         return "program" if server in self._programs else "loop"
 
-    def _add_entry(self, entry: LedgerEntry, fork: ForkPoint | None) -> None:
+    def _add_entry(self, entry: LedgerEntry, fork: ForkPoint | None, step: int | None) -> None:
         """Merge in the controller's record of a rollout, adding the rollout if it is new."""
         found = self._found.get(entry.rollout_id)
         if found is None or found.history.run < entry.lineage:  # that history was discarded
@@ -338,7 +353,8 @@ class _Snapshot:
             entry.starts_fresh or entry.state == "dropped"
         ):
             found = evolve(found, reason=wire.describe_reason(entry.reason))
-        self._found[entry.rollout_id] = evolve(found, parent=None if fork is None else fork.parent)
+        parent = None if fork is None else fork.parent
+        self._found[entry.rollout_id] = evolve(found, parent=parent, step=step)
         self._change(
             entry.rollout_id,
             prompt=None if entry.is_side else entry.prompt,
@@ -370,6 +386,9 @@ class _Snapshot:
         for name, row in chain(_training_rows(plane), logged.items()):
             if name in self._found:
                 self._found[name] = _with_training_row(self._found[name], row)
+        for name, keys in self._row_keys.items():
+            if self._tail and (versions := self._tail.versions_of(keys)):
+                self._found[name] = evolve(self._found[name], versions=versions)
         wanted = {
             name: keys
             for name, keys in self._row_keys.items()
@@ -433,6 +452,14 @@ class _Snapshot:
                 state="claimed" if claimed else "finished" if finished else "running",
                 kind="local", turns=played.call_count,
             )  # fmt: skip
+
+
+def _steps_of_prompts(state: ControllerState) -> dict[int, int]:
+    """Return the step of each prompt that a trainer has chosen. A stream's have none in advance."""
+    if not state.loader or "steps" not in state.loader:
+        return {}
+    steps = strict.read(StepPosition, state.loader, "the loader's position").steps
+    return {number: int(step) for step, prompts in steps.items() for number in prompts.numbers}
 
 
 def _our_parts(manifest: Manifest, root: Path) -> dict[str, SavedPart]:

@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -180,8 +180,15 @@ class Search:
             return evolve(
                 archived, history=evolve(archived.history, sessions=sessions),
                 state=saved.state, reason=saved.reason, incarnation=saved.incarnation,
+                step=saved.step,
             )  # fmt: skip
-        return archived or saved
+        if archived:  # The ledger learns a moment later than the archive that a run has ended.
+            return evolve(archived, step=self._steps.get(run.head.rollout_id))
+        return saved
+
+    @cached_property
+    def _steps(self) -> dict[str, int | None]:
+        return {found.history.rollout_id: found.step for found in self.saved}
 
     def newest(self) -> Iterator[StoredHistory]:
         """Iterate over the newest run of each rollout, skipping those that cannot be loaded."""
@@ -343,10 +350,12 @@ def summarize(found: StoredHistory) -> dict[str, Any]:
         "state": found.state,
         "end": history.end,
         **{name: number(found) for name, number in NUMBERS.items()},
+        "versions": list(found.versions),
         "prompt": history.prompt,
         "parent": history.parent or found.parent,
         "task": without_pickle(value_of(history.journal.task)) if history.journal.task else None,
         "error": history.error,
+        "traceback": history.traceback or None,
         "reason": found.reason,
         "source": found.source,
     }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -24,14 +24,18 @@ from quiesce.participants.data_plane.log_lines import (
 from quiesce.participants.data_plane.log_tail import SavedTail, TailStart
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.participant import INSPECTED
+from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.data_plane.records import SavedRows
 from quiesce.participants.gym.protocol.blob_lines import blob_key, decode_blob
 from quiesce.participants.gym.protocol.log_keys import SESSION, journal_keys, session_key
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read_logged_run
 from quiesce.participants.gym.saved.logged_results import read_logged_result
+from quiesce.participants.histories.archive_format import StoredRow
+from quiesce.participants.histories.found import versions_in
 from quiesce.query.inspection import is_logged
 from quiesce.storage.format.manifest import Manifest
 from quiesce.storage.parts.shared_log import FOLDER, TAIL_FACT
+from quiesce.util.jsontext import loads
 
 
 class LoggedWork:
@@ -99,6 +103,21 @@ class LoggedWork:
         line_id = self._ids[partition].get(key, "")
         lines = self._with_sources(line_id)
         return decode_rows(lines, [line_id])[0] if lines else None
+
+    def versions_of(self, keys: Iterable[str]) -> tuple[int, ...]:
+        """Return the weight versions of these model calls, without decoding their tokens."""
+        saved = self._saved.log.index[CAPTURE]
+        lines = []
+        older = set[str]()
+        for key in keys:
+            if line_id := self._ids[CAPTURE].get(key):
+                lines.append(parse_line(self._lines[line_id][1]))
+            elif key in saved:
+                older.add(saved[key][0].id)
+        found = self._saved.log.lines(older) if older else {}
+        lines += [found[line_id] for line_id in older & found.keys()]
+        rows = (msgspec.convert(loads(line.row), StoredRow) for line in lines)
+        return versions_in(row.version_columns() for row in rows)
 
     def _records(self, line_id: str) -> Iterator[Any]:
         return (json.loads(line.row) for line in self._with_sources(line_id).values())

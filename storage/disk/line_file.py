@@ -58,6 +58,12 @@ class LineFile:
             self._fd = self._opener(self.path)
             self._synced_bytes = os.fstat(self._fd).st_size
 
+    def open_after_last_line(self) -> None:
+        """Like `open`, but begin a new line if a crash has torn the last one."""
+        self.open()
+        if self.size_bytes and self.read(self.size_bytes - 1, 1) != b"\n":
+            self.append(b"\n")
+
     def close(self) -> None:
         """Close the file, unless a sync hangs. What is not synced yet is not written."""
         if self._disk_lock.acquire(timeout=CLOSE_TIMEOUT_S):

@@ -165,5 +165,10 @@ def rescored_history(old: History, reply: wire.RunReply) -> History:
     is_loop = old.journal.kind == "loop"
     journal = evolve(replayed, resumptions=old.journal.resumptions) if is_loop else old.journal
     return evolve(
-        old, run=reply.attempt_index, journal=journal, result=reply.result, error=reply.error
+        old,
+        run=reply.attempt_index,
+        journal=journal,
+        result=reply.result,
+        error=reply.error,
+        traceback=reply.frames,
     )

@@ -1,7 +1,7 @@
 """`steps.jsonl`, which says which rollouts each step and each evaluation of a job has returned.
 
-The archive cannot tell, because it gets a rollout before any step does. Only `quiesce report` reads
-the file. A line is durable before its step is returned, and so before that step's checkpoint.
+The archive cannot tell, because it gets a rollout before any step does. Only commands read the
+file. A line is durable before its step is returned, and so before that step's checkpoint.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import msgspec
 
 from quiesce.jobs.results import Group, Rollout
 from quiesce.participants.controller.marks import count_replies, marks_of
+from quiesce.participants.histories.found import versions_in
 from quiesce.storage.disk.line_file import LineFile, open_inheriting
 from quiesce.storage.upgrade import upgraded
 from quiesce.util.daemons import to_daemon
@@ -32,6 +33,7 @@ class LoggedRollout(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         replies: How many replies have a finish reason, including those of discarded failures.
+        versions: The versions of the weights that have sampled its tokens.
     """
 
     id: str
@@ -43,6 +45,7 @@ class LoggedRollout(msgspec.Struct, omit_defaults=True):
     marks: tuple[str, ...] = ()
     replies: int = 0
     truncated_replies: int = 0
+    versions: tuple[int, ...] = ()
 
     @classmethod
     def of(cls, rollout: Rollout) -> LoggedRollout:
@@ -61,6 +64,7 @@ class LoggedRollout(msgspec.Struct, omit_defaults=True):
             marks=tuple(name for name, is_set in marks_of(row).items() if is_set),
             replies=sum(replies for replies, _ in counts),
             truncated_replies=sum(truncated for _, truncated in counts),
+            versions=versions_in([row]),
         )
 
 
@@ -108,9 +112,7 @@ class StepLog:
         file = self._file
         with contextlib.closing(file):
             try:
-                file.open()
-                if file.size_bytes and file.read(file.size_bytes - 1, 1) != b"\n":
-                    file.append(b"\n")  # A crash has torn the last line.
+                file.open_after_last_line()
                 self._is_open = True
             except OSError as error:
                 logger("quiesce.job").warning(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import linecache
+import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -32,6 +34,9 @@ from quiesce.util.json_values import json_of, mapping
 from quiesce.util.reply import UNPARSABLE, Reply
 
 MAX_FRAMES = 12
+MAX_SOURCE_CHARS = 300
+_LITERAL = re.compile(r"""(["'])(?:\\.|(?!\1).)*\1?|#.*""")  # or a comment
+_KEY_LIKE = re.compile(r"(?=[\w.~+/=@!-]{0,15}\d)[\w.~+/=@!-]{6,}|[\w.~+/=@!-]{16,}")
 _POLICY_FAILURES = frozenset({wire.TOKENS_MISSING, wire.GENERATION_FAILED, wire.UNREACHABLE})
 OUT_OF_FILES = RunError.of_outage(ends.SANDBOX, f"the agent's process {open_files.SHORTAGE}")
 ToolExcuse = Callable[[str, str, int], bool]
@@ -93,12 +98,19 @@ def error_of(error: BaseException) -> RunError:
     if first is not error:
         message += f". The first is {type(first).__name__}: {first}"
     own = [(frame, line) for frame, line in frames if _is_users(frame)]
-    # The lines of source are left out, because one may contain a key.
-    lines = [
-        f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}'
-        for frame, line in dict.fromkeys([*own, frames[-1]] if own else frames)
-    ]
-    return RunError(ends.AGENT_ERROR, message, "\n".join(lines[-MAX_FRAMES:]))
+    shown = list(dict.fromkeys([*own, frames[-1]] if own else frames))[-MAX_FRAMES:]
+    return RunError(ends.AGENT_ERROR, message, "\n".join(starmap(_describe_frame, shown)))
+
+
+def _describe_frame(frame: FrameType, line: int | None) -> str:
+    """Format a frame as Python does, but without what may be a key in its source line's texts."""
+    file = frame.f_code.co_filename
+    if file == "<dynamic-code>":  # cloudpickle has sent a function of the trainer's script.
+        file = str(frame.f_globals.get("__file__") or file)
+    place = f'  File "{file}", line {line}, in {frame.f_code.co_name}'
+    source = linecache.getline(file, line or 0).strip()
+    source = _LITERAL.sub(lambda text: _KEY_LIKE.sub("***", text[0]), source)
+    return f"{place}\n    {source}" if 0 < len(source) <= MAX_SOURCE_CHARS else place
 
 
 def _is_users(frame: FrameType) -> bool:

@@ -199,7 +199,7 @@ def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wi
         other_models=other_models(run.journal.record()),
         error=error,
         error_kind=failure.kind if failure else None,
-        frames=failure.frames if failure else "",
+        frames=run.journal.keys.mask_error(failure.frames) if failure else "",
         journal=journal_to_send(run.record(), is_wanted=run.with_journal),
         resumptions=wire.resumptions_by_kind(run.journal.resumptions),
         has_effects=run.has_effects,
