@@ -8,7 +8,7 @@ to acknowledge or clear for it, and remains counted in the totals.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, compress, filterfalse
 from operator import ne
 from typing import Any, Literal, cast
@@ -214,6 +214,7 @@ class RolloutLedger:
         self._group_counts = Counter[str]()
         self._uncounted = set[str]()  # the groups that have changed since
         self.totals = totals or Totals()
+        self.on_change: Callable[[LedgerEntry], None] = lambda _: None
         for entry in entries:
             if not entry.rollout_id:
                 raise ValueError(f"a rollout of group {entry.group!r} has no id in the ledger")
@@ -570,6 +571,7 @@ class RolloutLedger:
             f"{name} is {entry.state}, but has no training row.",
         )
         self._put(entry)
+        self.on_change(entry)
         return entry
 
     def _put(self, entry: LedgerEntry) -> None:

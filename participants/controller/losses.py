@@ -42,10 +42,14 @@ class RestoreLosses:
     """Collects what a restore discards, and reports it once the restore has taken effect.
 
     A restore may be rolled back after `stage`, so nothing is counted before `report`.
+
+    Attributes:
+        logs_summary: Whether to log the outcomes. A job has its own account of them.
     """
 
     def __init__(self, costs: Costs) -> None:
         self._costs = costs
+        self.logs_summary = True
         self._staged: _Staged | None = None
         self._discarded_steps: dict[int, WorkDone] = {}
 
@@ -80,7 +84,7 @@ class RestoreLosses:
         self._costs.count("start_overs", RESTORE, len(loaded.started_over))
         for reason, rollouts in Counter(loaded.dropped.values()).items():
             self._costs.count("rollouts_dropped", reason, rollouts)
-        if loaded.decisions or lost_turns:
+        if self.logs_summary and (loaded.decisions or lost_turns):
             level = logging.WARNING if loaded.started_over or loaded.dropped else logging.INFO
             _log.log(level, "%s", _summary(loaded, lost_turns))
         if staged.steps:

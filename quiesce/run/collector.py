@@ -41,6 +41,7 @@ from quiesce.participants.gym.protocol.wire import (
     RunReply,
     RunRequest,
     describe_reason,
+    group_of,
 )
 from quiesce.participants.histories import archive
 from quiesce.participants.histories.conversation import tokens
@@ -61,6 +62,10 @@ log = logger("quiesce.run")
 ALREADY_FINISHED = "already_finished"
 FALSE_START = "false_start"
 MISREAD = "misread"
+_WHY_STALE = {
+    FALSE_START: "it has called only models that are not trained",
+    MISREAD: "an earlier release has misread its task",
+}
 
 MAX_FALSE_STARTS = 8
 CLEANUP_EVERY_S = 0.05
@@ -155,13 +160,19 @@ class ResultCollector(ResultSink):
         self._withheld: dict[str, str] = {}  # the cause of each group's false start
         self._restored: set[str] = set()  # rollouts that continue, and have not ended yet
 
-    async def collect(self, results: ResultsFile, concurrency: int) -> None:
-        """Play all tasks that have no results. Call it after the restore."""
+    async def prepare(self, results: ResultsFile) -> None:
+        """Decide which restored rollouts continue. Call it after the restore."""
         self._results = results
+        restarts = self.rl.restarts
+        restarts.forget(it for it in restarts.unrestored() if _task_index(it) in results.finished)
         await self._drop_stale_groups()
         await self.rl.start_doubtful_over(self.rl.ledger.unclaimed())
         self._tasks.mark_in_progress(entry.prompt for entry in self.rl.ledger.entries())
-        self._restored = set(self.continuing(results))
+        entries = self.rl.ledger.unfinished_entries()
+        self._restored = {entry.rollout_id for entry in entries if not entry.starts_fresh}
+
+    async def collect(self, concurrency: int) -> None:
+        """Play all tasks that have no results. Call it after `prepare`."""
         open_groups = 2 * concurrency + MIN_TASKS_ONCE_WORKING
         pump = JobPump(self.rl, concurrency=concurrency, max_open_groups=open_groups)
         await self._play_all(pump)
@@ -170,6 +181,7 @@ class ResultCollector(ResultSink):
             await self._play_all(pump)
         self.rl.model_check.warn_of_unused()
         await self.rl.tend()
+        await self.rl.restarts.flush()
 
     async def _play_all(self, pump: JobPump) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -186,17 +198,6 @@ class ResultCollector(ResultSink):
             raise JobError(next(iter(self._withheld.values())))
         if self.rl.replay.buffered:
             await self._write_finished(self.rl.replay.buffered)
-
-    def continuing(self, results: ResultsFile) -> list[str]:
-        """Return the rollouts that a restore has brought back, and that are still needed."""
-        return [
-            entry.rollout_id
-            for entry in self.rl.ledger.entries()
-            if entry.unfinished
-            and not entry.starts_fresh
-            and entry.prompt not in results.finished
-            and not self._tasks.misread.has_wrong_rollouts(entry.prompt)
-        ]
 
     async def accept(self, request: RunRequest, reply: RunReply) -> bool:
         """Record a finished rollout's reply. Raises JobError if the models' names seem wrong."""
@@ -263,6 +264,10 @@ class ResultCollector(ResultSink):
         if count := len(misread - stale.keys()):
             log.warning("Starting over %s that an earlier release misread.", counted(count, "task"))
         for group, reason in (dict.fromkeys(misread, MISREAD) | stale).items():
+            if reason == ALREADY_FINISHED:
+                self.rl.restarts.forget(entry.rollout_id for entry in self.rl.ledger.group(group))
+            else:
+                self.rl.note_redraw([group], _WHY_STALE[reason])
             await self.rl.drop(group, reason)
         # A task that is played again gets the same group name, so its old group must be gone.
         await self.rl.tend()
@@ -351,6 +356,10 @@ _COLUMNS = (
     *MARKS,
 )
 _MODEL_NAMES = "model_names"  # The row's own column "model" lists the model of each call.
+
+
+def _task_index(rollout_id: str) -> int:
+    return int(group_of(rollout_id).removeprefix("p"))
 
 
 def _marks_text(row: Row) -> str:

@@ -34,6 +34,7 @@ from quiesce.jobs.playing.rescoring import (
     rescored_history,
 )
 from quiesce.jobs.reporting.scores import DAMAGED
+from quiesce.monitoring.restarts import read_restarts
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import BAD_RESULT
@@ -129,7 +130,9 @@ class Rescoring:
                 "Only a run with `--forkable sandbox` retains them."
             )
         self._tasks = tasks
-        self._settings = evolve(settings, samples=earlier.samples, forkable=earlier.forkable)
+        self._settings = evolve(
+            settings, samples=earlier.samples, forkable=earlier.forkable, pass_reward=pass_reward
+        )
         self._earlier = evolve(earlier, moved=settings.moved_since(earlier))
         self._specs = self._settings.specs(workers, rescores=True)
         self._concurrency = concurrency
@@ -375,10 +378,15 @@ class Rescoring:
         accept_changes(self._folder, self._changed_tasks)
         draft.seek(0)
         results.replace(draft)
+        self.summary.restarts = read_restarts(self._folder)
         self.summary.write_chosen(self._folder)
         self.summary.write(self._folder, self._costs)
         if not self._has_old_scores:
             generation = {name: getattr(self._earlier, name) for name in GENERATION_SETTINGS}
             evolve(self._settings, **generation).write(self._folder)
         else:
-            evolve(self._earlier, failed_reward=self._settings.failed_reward).write(self._folder)
+            evolve(
+                self._earlier,
+                failed_reward=self._settings.failed_reward,
+                pass_reward=self._settings.pass_reward,
+            ).write(self._folder)

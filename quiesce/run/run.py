@@ -14,6 +14,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
+from attrs import evolve
+
 from quiesce.engine.engine import Engine
 from quiesce.fsm.ports.outcome import DAMAGED, Restored, Saved, SnapshotRejected
 from quiesce.jobs.checks.replica_check import check_replicas
@@ -25,6 +27,7 @@ from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.playing.controllers import JobController
 from quiesce.jobs.playing.experiment import Experiment
 from quiesce.jobs.reporting.notices import describe_slow
+from quiesce.monitoring.restarts import read_restarts
 from quiesce.participants.gym.protocol import forecast
 from quiesce.run import results_file
 from quiesce.run.agent_errors import AgentErrors, without_secrets
@@ -155,7 +158,8 @@ class BatchRun:
     ) -> None:
         self._show = show
         self._keep_going = keep_going or retry_failed  # Failed tasks may well all fail again.
-        self._tasks, self._settings = tasks, settings
+        self._tasks = tasks
+        self._settings = evolve(settings, pass_reward=pass_reward)
         self._concurrency, self._retry_failed = concurrency, retry_failed
         self._selection = selection
         store = _store_of(folder, bucket)
@@ -276,10 +280,11 @@ class BatchRun:
                 await scanning
                 left = (scan.total or 0) + extra - self.summary.tasks
                 self._capacity.check(left * self._settings.samples)
-            await self._report_start(collector.rl, collector.continuing(results))
+            await collector.prepare(results)
+            await self._report_start(collector.rl)
             with self._write_summary_on_exit(collector):
                 async with self._retention.running(collector.rl.archive):
-                    await self._collect(engine, collector, results, scan, scanning)
+                    await self._collect(engine, collector, scan, scanning)
                     with contextlib.suppress(OSError):  # The end of the block reports it.
                         await self._retention.synchronize(collector.rl.archive)
             await to_daemon(results.move_a_reward_to_the_start)
@@ -303,7 +308,6 @@ class BatchRun:
         self,
         engine: JobEngine,
         collector: ResultCollector,
-        results: ResultsFile,
         scan: TaskScan,
         scanning: asyncio.Task[None],
     ) -> None:
@@ -327,7 +331,7 @@ class BatchRun:
         ):
             scanned = group.create_task(finish_scan())
             showing = group.create_task(progress.show(self._console))
-            await collector.collect(results, self._concurrency)
+            await collector.collect(self._concurrency)
             await scanned
             showing.cancel()
         if self._saved_files is None:  # A bucket's snapshots also hold the results.
@@ -340,6 +344,7 @@ class BatchRun:
             yield
         finally:
             self.costs = collector.rl.costs.totals()
+            self.summary.restarts = read_restarts(self.folder)
             with contextlib.suppress(OSError):  # a failure here must not hide the original error
                 self.summary.write(self.folder, self.costs)
 
@@ -392,25 +397,24 @@ class BatchRun:
         if path.exists() and (size := path.stat().st_size) >= LONG_READ_BYTES:
             log.info("Checking %d MB of earlier results against the task file.", size // 10**6)
 
-    async def _report_start(self, rl: JobController, continuing: Collection[str]) -> None:
-        """Log how many tasks are finished and how many rollouts continue, if resuming."""
-        unfinished = len(continuing)
-        if not (self.summary.tasks or unfinished):
+    async def _report_start(self, rl: JobController) -> None:
+        """Record and log what the restore has brought back, if the run continues."""
+        restart = await rl.restarts.publish(rl.incarnation, None)
+        if not (self.summary.tasks or restart.rollouts):
             return
+        slow = await rl.slow_reasons(rl.ledger.unfinished_entries())
+        log.info(
+            "Resuming: %d tasks are finished. The others have %s%s",
+            self.summary.tasks,
+            restart.describe(),
+            describe_slow(slow, "--fast-restore"),
+        )
         outcomes = (await self._runtime.forecast()).get(forecast.FACT, {})
         behind = sum(
             kinds.get(forecast.TERMINAL, {}).get("rollouts", 0) for kinds in outcomes.values()
         )
-        behind = min(behind, unfinished)
-        slow = await rl.slow_reasons(filter(None, map(rl.ledger.get, continuing)))
-        log.info(
-            "Resuming: %d tasks are finished, and %d rollouts continue from their saved turns.%s",
-            self.summary.tasks,
-            unfinished - behind,
-            describe_slow(slow, "--fast-restore"),
-        )
-        if behind:
-            log.info("%d more go back to their sandbox's last save point, or to its start.", behind)
+        if behind := min(behind, restart.totals()["unfinished"]):
+            log.info("%d of them go back to their sandbox's last save point, or its start.", behind)
 
 
 async def _release_log(engine: Engine) -> None:

@@ -46,6 +46,7 @@ class BatchSettings:
     Attributes:
         moved: `MODEL` and `TOOL`, if such a server has had several addresses in this folder. A
             recording does not say which of them has answered.
+        pass_reward: That of the last start, for a report on a run that has no summary yet.
         private_paths: The task files and the output folder, which no sandbox sees.
     """
 
@@ -75,6 +76,7 @@ class BatchSettings:
     timeout_s: float | None = None
     samples: int = 1
     failed_reward: float | None = None
+    pass_reward: float | None = None
     token_ids: bool = False
     api_key_env: str | None = None
     openai_base_url: str | None = None

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.jobs.reporting.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
+from quiesce.monitoring.restarts import Restart, describe_redone, restart_lines
 from quiesce.run.rollout_result import PROVENANCE, RolloutResult
 from quiesce.storage.disk.line_file import write_atomically
 from quiesce.util.logs import counted
@@ -19,6 +20,8 @@ CHOSEN_FILE = "chosen.json"
 MAX_VALUES = 20  # of each provenance column, in a summary
 SHOWN_VALUES = 4
 OTHERS = "others"
+# The lines about restarts say this exactly, so only `summary.json` has the shares of these marks.
+_UNPRINTED_MARKS = ("restored", "regenerated")
 
 
 class BatchSummary:
@@ -64,6 +67,7 @@ class BatchSummary:
         self.provenance = {column: Counter[str]() for column in PROVENANCE}
         self._marks = Counter[str]()
         self.skipped: Mapping[str, str] = {}  # why each task that is not played was left out
+        self.restarts: Sequence[Restart] = ()
         self.first_failure: RolloutResult | None = None
         self._reward = TaskMean()
         self._survivor_reward = TaskMean()
@@ -203,6 +207,7 @@ class BatchSummary:
             "turns": self.turns,
             "prompt_tokens": self.prompt_tokens,
             "generated_tokens": self.generated_tokens,
+            "restarts": [restart.totals() for restart in self.restarts],
             "costs": dict(costs),
             "skipped_tasks": dict(self.skipped),
         }
@@ -239,19 +244,10 @@ class BatchSummary:
         tokens = f"{self.prompt_tokens:,} prompt, {self.generated_tokens:,} generated"
         has_counts = self.prompt_tokens or self.generated_tokens or not self.turns
         yield f"tokens       {tokens if has_counts else 'not reported'}, in {self.turns:,} turns"
-        turns, start_overs = int(costs["turns_redone"]), int(costs["start_overs"])
-        went_back = self._marks["went_back"]
-        ran_again = self._marks["ran_again"]
-        repeated_effects = self._marks["repeated_effects"]
-        if turns or start_overs or went_back:
-            lost = {"started over": start_overs, "went back to an earlier turn": went_back}
-            ways = (f"; {count:,} rollouts {how}" for how, count in lost.items() if count)
-            yield f"redone       at least {turns:,} turns{''.join(ways)}"
-        elif not (ran_again or repeated_effects):
-            yield "redone       none recorded"
-        if ran_again:
-            yield f"ran again    {ran_again:,} rollouts, with saved replies for equal requests"
-        if repeated_effects:
+        yield from restart_lines(self.restarts, "restart      ")
+        if redone := describe_redone(costs, self.restarts):
+            yield f"redone       {redone}"
+        if repeated_effects := self._marks["repeated_effects"]:
             yield (
                 f"repeated     {repeated_effects:,} rollouts may have had an effect twice, "
                 "which can change a reward; see the column repeated_effects"
@@ -273,7 +269,7 @@ class BatchSummary:
             )
         elif self.unscored:
             yield f"mean reward  none, because {self.unscored:,} rollouts returned no reward"
-        for label, text in self.details().items():
+        for label, text in self.details(" (--failed-reward)").items():
             yield f"{label:<12} {text}"
         if self.verifier_errors:
             yield (
@@ -283,8 +279,12 @@ class BatchSummary:
         if named := ", ".join(f"{name} {mean:.4g}" for name, mean in self.named_rewards.items()):
             yield f"by name      {named}"
 
-    def details(self) -> dict[str, str]:
-        """Return, by label, what a reader must know about the samples behind the mean."""
+    def details(self, option: str = "") -> dict[str, str]:
+        """Return, by label, what a reader must know about the samples behind the mean.
+
+        Args:
+            option: A text that follows the reward of a failure, to say what sets it.
+        """
         details = {}
         if self.mean_reward is not None and (self._failures or self.unscored):
             kinds = {
@@ -295,7 +295,7 @@ class BatchSummary:
             causes = ", ".join(f"{count:,} {what}" for what, count in kinds.items() if count)
             details["counted"] = (
                 f"{sum(kinds.values()):,} of {counted(self.count, 'sample')} as reward "
-                f"{self._failed_reward:g} (--failed-reward): {causes}"
+                f"{self._failed_reward:g}{option}: {causes}"
             )
             if self.survivors:
                 details["survivors"] = (
@@ -305,7 +305,8 @@ class BatchSummary:
             details["left out"] = f"{counted(self.outages, 'rollout')} lost to outages or damage"
         if share := self.truncated_reply_share:
             details["truncated"] = f"{100 * share:.3g}% of the replies hit their token limit"
-        if marks := ", ".join(f"{name} {100 * part:.3g}%" for name, part in self.marks.items()):
+        shares = (item for item in self.marks.items() if item[0] not in _UNPRINTED_MARKS)
+        if marks := ", ".join(f"{name} {100 * share:.3g}%" for name, share in shares):
             details["marks"] = f"{marks} of the rollouts"
         return details
 

@@ -38,11 +38,13 @@ from quiesce.jobs.playing.rescored import RescoredResults
 from quiesce.jobs.playing.sent_mark import SentMark
 from quiesce.jobs.playing.start_overs import start_over_with_replies
 from quiesce.jobs.reporting.discards import Discards
+from quiesce.jobs.reporting.restart_log import LOST_LINES, RestartLog, reason_of
 from quiesce.jobs.reporting.step_log import DISCARDED_REASONS, LoggedRollout
 from quiesce.jobs.reporting.step_metrics import Durations
 from quiesce.jobs.results import FailedReward, Rollout, assemble
 from quiesce.models.sampling import Parameters, checked_sampling
 from quiesce.models.trained_models import TrainedModels, model_of
+from quiesce.monitoring.restarts import RestoredRollout, read_restarts
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.controller import NewGroup, RlController
 from quiesce.participants.controller.costs import capture_keys, count_tokens
@@ -57,6 +59,7 @@ from quiesce.participants.controller.restoring import (
     DOUBTFUL,
     GAVE_UP,
     ROWS_DAMAGED,
+    RUN_NOT_SAVED,
     ControllerState,
 )
 from quiesce.participants.controller.results import Assemble, end_columns
@@ -73,7 +76,7 @@ from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataP
 from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.participants.gym.protocol import ends, wire
-from quiesce.participants.gym.protocol.log_keys import SlowReason
+from quiesce.participants.gym.protocol.log_keys import Progress, SentCalls, SlowReason
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason, error_in
 from quiesce.participants.histories.archive import RolloutArchive
@@ -309,6 +312,7 @@ class JobController(RlController):
         has_other_code: Whether the restored rollouts are from other code of the agent or a tool.
         has_other_trainer: Whether a trainer with another fingerprint has saved them.
         base_models: The digests of the models that were served before the first checkpoint.
+        restarts: The account of what the restore has kept and lost.
     """
 
     def __init__(
@@ -341,6 +345,8 @@ class JobController(RlController):
         self.has_other_code = False
         self.has_other_trainer = False
         self.base_models: Sequence[str] = ()
+        self.restarts = RestartLog()
+        self.losses.logs_summary = False
         if settings.archive is not None:
             self._archive = RolloutArchive(settings.archive, waits=True)
         self.archive = self._archive
@@ -360,6 +366,7 @@ class JobController(RlController):
         self._open_gate.open()
         self._journals = None
         self._restored_runs: dict[str, int] = {}  # of the rollouts that the log has brought back
+        self._root: Path | None = None
         self.log = None
         if isinstance(plane, LogDataPlane):  # Servers that are never saved have no log.
             self._journals = LoggedJournals(plane)
@@ -382,7 +389,8 @@ class JobController(RlController):
         self._sent_mark.open(root, mode)
         if self.settings.code is not None:
             self.settings.code.create_list(mode)
-        with contextlib.closing(self._sent_mark):
+        self._root = root
+        with contextlib.closing(self._sent_mark), self.restarts.using_root(root):
             yield
 
     async def draw(self) -> str | None:
@@ -569,6 +577,7 @@ class JobController(RlController):
                 history_of=self.history_of,
             )
             self.rescored.forget(names)
+            self.restarts.note_rerun(names, reason)
             for member in members:
                 other = member.rollout_id
                 self._journals.lacking_changes.discard((other, member.lineage))
@@ -702,6 +711,8 @@ class JobController(RlController):
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
         if not await self._sink.accept(request, reply):
             return
+        if self.in_flight(request):
+            self.restarts.note_end(reply)
         await super().keep(request, reply)
         if (error := error_in(reply)) and error.kind in OWN_FAILURES:
             await self._note_failure(request, reply, error.kind)
@@ -722,6 +733,11 @@ class JobController(RlController):
         members = [entry.rollout_id for entry in self.ledger.group(group)]
         await super().drop(group, reason, put_back=put_back)
         self.rescored.forget(members)  # `quiesce run` uses their ids again.
+
+    def note_redraw(self, groups: Iterable[str], why: str) -> None:
+        """Tell the account of the restart why these groups are about to be dropped."""
+        members = (entry for group in groups for entry in self.ledger.group(group))
+        self.restarts.discard((entry.rollout_id for entry in members), why)
 
     def _note_drop(self, prompt: int, reason: str) -> None:
         self._sink.on_drop(prompt, reason)
@@ -899,10 +915,54 @@ class JobController(RlController):
         reasons = found.gym.get("_restarts", {})
         runs = logged_runs(ledger, self._journals.journal_keys, found.data_plane, reasons)
         loaded = await super().load(state, evolve(found, gym=runs))
+        records = await self._restored_rollouts(self._journals, found, loaded)
+        self.restarts.begin(records, self.ledger.entries())
+        self.ledger.on_change = self.restarts.note_change
         self.forget_outdated_journals()
         entries = self.ledger.unfinished_entries()
         self._restored_runs = {entry.rollout_id: entry.attempt_index for entry in entries}
         return loaded
+
+    async def _restored_rollouts(
+        self, journals: LoggedJournals, found: Found, loaded: Loaded
+    ) -> list[RestoredRollout]:
+        """Compare the calls that each rollout had sent with the replies that were restored."""
+        sent, with_lost_lines = journals.sent_calls(found.data_plane.get("_lost_sent", {}))
+        earlier = await to_daemon(read_restarts, self._root) if self._root else []
+        counted_until = earlier[-1].incarnation if earlier else 0
+        entries = [
+            entry
+            for entry in self.ledger.entries()
+            if not entry.is_closed or entry.rollout_id in loaded.dropped
+        ]
+        keys = [entry.row_key for entry in entries if entry.needs_row]
+        turns = {}
+        with contextlib.suppress(KeyError):  # The data plane then fails the restore.
+            rows = await self.text_columns(TRAIN, keys, "rollout", "turns")
+            turns = {row["rollout"]: row.get("turns", 0) for row in rows}
+        records = []
+        for entry in entries:
+            name = entry.rollout_id
+            if entry.needs_row:
+                records.append(RestoredRollout(name, True, turns.get(name, 0), 0))
+                continue
+            progress, repeated = Progress(0, 0), 0
+            reason = reason_of(loaded.started_over.get(name) or loaded.dropped.get(name, ""))
+            if has_journal := entry.unfinished and not entry.starts_fresh:
+                progress, repeated = await journals.progress_of(entry)
+            last = sent.get(name, SentCalls(0, -1, 0))
+            # The calls of a run that was over before the crash are not this restart's loss.
+            if last.incarnation >= counted_until and last.run >= entry.attempt_index - 1:
+                repeated = max(repeated, last.calls - progress.ended_calls)
+            if repeated and name in with_lost_lines:
+                reason = reason or LOST_LINES
+            if has_journal or repeated or reason:
+                records.append(RestoredRollout(name, False, progress.turns, repeated, reason))
+        return records + [
+            RestoredRollout(name, False, 0, sent[name].calls, RUN_NOT_SAVED)
+            for name in sorted(with_lost_lines)
+            if name not in self.ledger and sent[name].incarnation >= counted_until
+        ]
 
     def waiting_groups(self) -> list[str]:
         """Return the groups that no training step has taken yet, oldest first."""

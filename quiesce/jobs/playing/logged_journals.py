@@ -20,19 +20,24 @@ from collections.abc import (
 )
 from typing import Any
 
+import msgspec
 from attrs import evolve
 
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.logged_runs import newest_journal
-from quiesce.participants.data_plane.log_lines import EXTERNAL, JOURNAL, json_line
+from quiesce.participants.data_plane.log_lines import EXTERNAL, JOURNAL, SENT, json_line
 from quiesce.participants.data_plane.log_plane import LogDataPlane
+from quiesce.participants.data_plane.plane import owner_of
 from quiesce.participants.data_plane.row_index import LoggedRow, RowsDamaged, with_sources
 from quiesce.participants.gym.protocol.log_keys import (
     BLOBS,
     HAS_RESULT,
     HOME,
+    PROGRESS,
     SESSION,
     SLOW,
+    Progress,
+    SentCalls,
     SlowReason,
     journal_key,
     session_key,
@@ -117,11 +122,14 @@ class LoggedJournals:
             await self._plane.catch_up()
         return await self._indexed_history(entry)
 
-    async def _indexed_history(self, entry: LedgerEntry) -> History | None:
+    async def _indexed_history(
+        self, entry: LedgerEntry, *, of_programs: bool = False
+    ) -> History | None:
         with contextlib.suppress(OSError, RowsDamaged, ValueError):
             key = self.key_of(entry)
             _, lines = self._lines_of(key or "")
-            if not lines or any(line.summary.key != key for line in lines):  # a save point
+            is_program = any(line.summary.key != key for line in lines)  # It has a save point.
+            if not lines or (is_program and not of_programs):
                 return None
             from quiesce.participants.gym.saved.agents import read_logged_run
             from quiesce.participants.gym.saved.logged_results import read_logged_result
@@ -167,6 +175,35 @@ class LoggedJournals:
         from quiesce.servers.runs.slow_restores import slow_reason
 
         return slow_reason(history.journal)
+
+    async def progress_of(self, entry: LedgerEntry) -> tuple[Progress, int]:
+        """Return how far an unfinished rollout's journal has got, and its open model calls.
+
+        Those are counted only in a journal whose tag cannot tell, as in one of an earlier release.
+        """
+        if counts := self._tag_of(self.key_of(entry) or "").get(PROGRESS):
+            return Progress(*counts), 0
+        if (history := await self._indexed_history(entry, of_programs=True)) is None:
+            return Progress(0, 0), 0
+        progress = Progress.of(history.journal)
+        calls = sum(each.call is not None for each in history.journal.entries)
+        return progress, calls - progress.ended_calls
+
+    def sent_calls(self, lost: Mapping[str, str]) -> tuple[dict[str, SentCalls], set[str]]:
+        """Return each rollout's newest count of sent calls, and the rollouts with a `lost` one.
+
+        Args:
+            lost: By key, the tags of the lines that the restore has not loaded.
+        """
+        rows = self._plane.index.rows[JOURNAL].items()
+        tags = [(key, row.summary.tag) for key, row in rows if key.endswith(f"/{SENT}")]
+        newest: dict[str, SentCalls] = {}
+        for key, tag in (*tags, *lost.items()):
+            with contextlib.suppress(ValueError, KeyError):  # Nobody has signed a lost line.
+                sent = msgspec.json.decode(tag, type=dict[str, SentCalls])[SENT]
+                name = _rollout_of(key)
+                newest[name] = max(sent, newest.get(name, sent))
+        return newest, set(map(_rollout_of, lost)) & newest.keys()
 
     def keep_only(self, entries: Collection[LedgerEntry]) -> None:
         """Forget all but the newest journals and the sessions of these rollouts."""
@@ -235,3 +272,7 @@ class LoggedJournals:
         lines = with_sources([row] if row else [])
         blobs = [line for line in reversed(lines) if line.summary.key.endswith(BLOBS)]
         return blobs, [line for line in lines if not line.summary.key.endswith(BLOBS)]
+
+
+def _rollout_of(key: str) -> str:
+    return owner_of(key.rpartition("/")[0])

@@ -67,6 +67,9 @@ from quiesce.util.reply import Reply
 log = logger("quiesce.job")
 # A call that is cancelled because the job ends must keep its rollouts for the last snapshot.
 CANCEL_GRACE_S = 0.25
+# Why a restart discards the rollouts of an evaluation or a fork.
+LOST_WEIGHTS = "it has used weights that no checkpoint has"
+AMBIGUOUS_CALL = "an equal call had returned before, which may have been for another model"
 
 
 class SideRollouts:
@@ -111,6 +114,8 @@ class SideRollouts:
                 number != "1" and f"{call}.{int(number) - 1}" not in self._rl.side_batches
             )
             if batch.newest_version > step or is_ambiguous:
+                why = AMBIGUOUS_CALL if is_ambiguous else LOST_WEIGHTS
+                self._rl.restarts.discard(batch.rollouts, why)
                 await self._release(batch.name)
 
     def advance(self, step: int, version: int | None) -> None:

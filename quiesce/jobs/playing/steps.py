@@ -45,7 +45,11 @@ class Steps:
 
     async def start(self, step: int) -> None:
         """Continue from the checkpoint of `step`, which may be newer than the restored snapshot."""
+        restored = [entry.rollout_id for entry in self.rl.ledger.entries() if not entry.is_closed]
         await self._player.skip_to(step)
+        # The checkpoint has the groups that were skipped, so the restart has not lost those.
+        waiting = {entry.rollout_id for entry in self.rl.ledger.entries() if not entry.is_closed}
+        self.rl.restarts.forget(name for name in restored if name not in waiting)
         async for groups, why in self.rl.outdated_groups():
             await self.redraw(groups, why)
 
@@ -61,5 +65,6 @@ class Steps:
         """Drop these groups, so that their steps play them again, and log `why`."""
         if groups:
             log.warning("%d saved groups start over, because %s.", len(groups), why)
+        self.rl.note_redraw(groups, why)
         for group in groups:
             await self.rl.drop(group, REDRAWN)

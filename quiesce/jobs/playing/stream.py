@@ -183,6 +183,7 @@ class Stream:
         """Drop these groups and queue their tasks to be played again, logging `why`."""
         if groups:
             log.warning("%d groups start over, because %s.", len(groups), why)
+        self.rl.note_redraw(groups, why)
         for group in groups:
             await self.tasks.redraw(self.rl, group)
 

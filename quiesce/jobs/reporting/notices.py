@@ -8,9 +8,9 @@ from collections import Counter
 from pathlib import Path
 from types import TracebackType
 
-from quiesce.participants.controller.ledger import RolloutLedger
+from quiesce.monitoring.restarts import Restart
 from quiesce.participants.gym.protocol.log_keys import SlowReason
-from quiesce.util.logs import counted, logger, plain
+from quiesce.util.logs import logger, plain
 
 log = logger("quiesce.job")
 
@@ -35,18 +35,14 @@ def describe_slow(slow: Counter[SlowReason], option: str) -> str:
     return text
 
 
-def report_restart(root: Path, step: int, ledger: RolloutLedger, slow: Counter[SlowReason]) -> None:
+def report_restart(root: Path, restart: Restart, slow: Counter[SlowReason]) -> None:
     """Log what a restore has brought back. It is printed if the trainer has not set up logging."""
-    entries = [entry for entry in ledger.entries() if not (entry.is_closed or entry.starts_fresh)]
-    unfinished = sum(entry.unfinished and entry.expect != "finished" for entry in entries)
-    line = (
-        f"Continuing {root} after step {step}, with {len(entries) - unfinished:,} finished and "
-        f"{counted(unfinished, 'unfinished rollout')}."
-    )
+    line = f"Continuing {root} after step {restart.step}, with {restart.describe()}"
     line += describe_slow(slow, 'agent_options={"fast_restore": True}')
+    level = logging.WARNING if restart.totals()["reasons"] else logging.INFO
     if log.hasHandlers():
-        log.info("%s", line)
-    elif log.level <= logging.INFO:
+        log.log(level, "%s", line)
+    elif log.level <= level:
         print(plain(line), file=sys.stderr)
 
 
