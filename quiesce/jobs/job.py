@@ -698,6 +698,10 @@ class Job:
             side_rollouts = SideRollouts(source.rl, self._concurrency, source.row_check)
             stack.push_async_callback(side_rollouts.stop)
             await side_rollouts.start(self._step)
+            if source.rl.restarts.is_restart:
+                restart = await source.rl.restarts.publish(source.rl.incarnation, self._step)
+                slow = await source.rl.slow_reasons(source.rl.ledger.unfinished_entries())
+                report_restart(runtime.root, restart, slow)
             if not self._step:
                 await stack.enter_async_context(self._base_model.running(source, side_rollouts))
             await stack.enter_async_context(runtime.writing_ahead(engine, source.rl))
@@ -870,9 +874,6 @@ class Job:
             await self._positions.remove_after(self._step)
         if restored.anchor is None or not await self._positions.read(self._step):
             await self._positions.write(self._step, source.rl)
-        if restored.anchor is not None:
-            slow = await source.rl.slow_reasons(source.rl.ledger.unfinished_entries())
-            report_restart(runtime.root, self._step, source.rl.ledger, slow)
 
     async def _saved_steps(self) -> Sequence[int]:
         """Return the steps of the checkpoints that have a snapshot."""
