@@ -8,6 +8,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from quiesce.cli.context import root_above
 from quiesce.jobs.reporting.key_digests import KeyDigests
 from quiesce.jobs.workers.variables import DEFAULT_KEY, dotenv_values, users_value
 from quiesce.participants.histories.conversation import Conversation, conversation
@@ -41,8 +42,7 @@ class Masker:
     """
 
     def __init__(self, source: Path | str = ".") -> None:
-        path = Path(source).expanduser().absolute()
-        root = next((up for up in (path, *path.parents[:2]) if (up / "root.json").exists()), path)
+        root = root_above(source)
         self._digests = KeyDigests(root)
         keys = [users_value(DEFAULT_KEY), *keys_in_environment()]
         keys += [value for name, value in dotenv_values().items() if _is_key(name, value)]

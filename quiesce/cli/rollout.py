@@ -57,6 +57,7 @@ def execute(args: argparse.Namespace) -> int:
     """Run `quiesce rollout`, and return its exit code."""
     # Imported here because they load httpx and the model server formats, which other commands do
     # not need.
+    from quiesce.cli.context import JobRecords
     from quiesce.cli.masking import Masker
     from quiesce.cli.transcript import Screen, missing_calls_note, page, sections, summary
     from quiesce.util.logs import counted
@@ -82,11 +83,19 @@ def execute(args: argparse.Namespace) -> int:
         raise Failed(
             f"--turns selects no turn of {name}, which has {counted(count, 'turn')}", USAGE
         )
-    head, chosen = summary(found, readable), set(turns)
+    context = JobRecords(args.root).context_of(found)
+    head = summary(found, readable, context)
+    chosen = set(turns)
     if file is not None:
         write_private(file, page(name, head, list(sections(readable, chosen))))
     if args.json:
-        facts = {"state": found.state, "source": found.source, **readable}
+        facts = {
+            "state": found.state,
+            "source": found.source,
+            "versions": list(found.versions),
+            **context.facts(),
+            **readable,
+        }
         print_json(
             facts | {"turns": [turn for turn in readable["turns"] if turn["turn"] in chosen]}
         )

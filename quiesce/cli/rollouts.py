@@ -10,23 +10,29 @@ import shutil
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from typing import Any, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 from quiesce.cli.command import at_least, print_json, print_lines
 from quiesce.cli.finding import StoredHistory, add_source, search
+from quiesce.monitoring.restarts import restart_lines
 from quiesce.participants.gym.protocol.ends import OUTAGES
-from quiesce.participants.histories.found import Head, State, names_of
+from quiesce.participants.histories.found import Head, State, describe_versions, names_of
 from quiesce.query.locations import OK, USAGE, Failed
 from quiesce.query.search import FoundRun
 from quiesce.util import parsing
 from quiesce.util.logs import counted, plain
 
+if TYPE_CHECKING:
+    from quiesce.cli.context import JobRecords
+
 STATES = get_args(State)
 ENDS = ("result", "agent_error", *OUTAGES, "unfinished")
 NUMBERS = ("reward", "turns", "tokens")
 Facts = Mapping[str, Any]  # a result of `summarize`
-COLUMNS = ("id", "turns", "tokens", "reward", "state", "end", "parent", "task")
-RIGHT = ("turns", "tokens", "reward")
+OF_JOBS = ("step", "weights")
+OF_RESTARTS = ("kept", "repeated")
+COLUMNS = ("id", *OF_JOBS, "turns", *OF_RESTARTS, "tokens", "reward", "state", "end", "parent")
+RIGHT = ("step", "turns", *OF_RESTARTS, "tokens", "reward")
 MEASURED_ROWS = 200  # this many rows at the start decide the column widths
 # UNKNOWN_COLUMNS is the screen width to assume when the output is not a terminal.
 WIDEST, NARROWEST_TASK, UNKNOWN_COLUMNS = 60, 24, 160
@@ -96,6 +102,7 @@ def execute(args: argparse.Namespace) -> int:
         raise Failed("choose --json or --jsonl", USAGE)
     # Imported here because they load all model server formats, which would slow other subcommands.
 
+    from quiesce.cli.context import JobRecords
     from quiesce.cli.masking import Masker
     from quiesce.query.search import Selection, summarize
 
@@ -108,9 +115,10 @@ def execute(args: argparse.Namespace) -> int:
     runs = source.runs(every=args.all)
     chosen = selection.of(runs, source)
     masker = Masker(args.root)
+    records = JobRecords(args.root)
 
     def facts(found: StoredHistory) -> Any:
-        return masker.value(summarize(found))
+        return masker.value(summarize(found) | records.context_of(found).facts())
 
     if args.jsonl:
         for found in chosen:
@@ -119,7 +127,7 @@ def execute(args: argparse.Namespace) -> int:
     elif args.json:
         print_json([facts(found) for found in chosen])
     else:
-        table = Table(runs, every=args.all)
+        table = Table(runs, records, every=args.all)
         print_lines(table.lines(map(facts, chosen)))
         print_lines(
             table.summary(source.snapshot, len(source.files), stopped=source.trainer_stopped)
@@ -138,45 +146,69 @@ class Table:
         every: Whether all runs are listed, so that a rollout may appear several times.
     """
 
-    def __init__(self, runs: Sequence[FoundRun], *, every: bool) -> None:
-        self._total, self._every = len(runs), every
+    def __init__(self, runs: Sequence[FoundRun], records: JobRecords, *, every: bool) -> None:
+        self._total = len(runs)
+        self._every = every
+        self._restarts = records.restarts
+        hidden = (*(() if records.has_steps else OF_JOBS), *(() if self._restarts else OF_RESTARTS))
+        self._columns = [*(name for name in COLUMNS if name not in hidden), "task"]
         self._alike = Counter((run.head.rollout_id, run.head.run) for run in runs if every)
-        self._states = Counter[str]()
-        self._rewards, self._rewarded = 0.0, 0
+        self._training = _Totals()
+        self._evaluations = _Totals()
         self._reasons = defaultdict[tuple[str, str], list[str]](list)
 
     def lines(self, rollouts: Iterable[Facts]) -> Iterator[str]:
-        """Yield the header and a line per rollout. The first rows set the column widths."""
-        rows = map(self._row, rollouts)
+        """Yield a table of the rollouts, and then another of those that are evaluations."""
+        evaluations = []
+
+        def others() -> Iterator[list[str]]:
+            for facts in rollouts:
+                if facts["evaluation"]:
+                    evaluations.append(self._row(facts, self._evaluations))
+                else:
+                    yield self._row(facts, self._training)
+
+        yield from self._aligned(others())
+        if evaluations:
+            yield from ("", "Evaluations, each after its STEP:")
+            yield from self._aligned(iter(evaluations))
+
+    def _aligned(self, rows: Iterator[list[str]]) -> Iterator[str]:
+        """Yield the header and a line per row. The first rows set the column widths."""
         if not (first := list(islice(rows, MEASURED_ROWS))):
             return
-        first.insert(0, [name.upper() for name in COLUMNS])
+        first.insert(0, [name.upper() for name in self._columns])
         widths = [min(max(map(len, cells)), WIDEST) for cells in zip(*first, strict=True)]
         screen = shutil.get_terminal_size((UNKNOWN_COLUMNS, 0)).columns
         for *cells, task in chain(first, rows):
             line = "".join(
                 f"{cell.rjust(width) if name in RIGHT else cell.ljust(width)}  "
-                for name, cell, width in zip(COLUMNS, cells, widths, strict=False)
+                for name, cell, width in zip(self._columns, cells, widths, strict=False)
             )
             room = max(screen - len(line), NARROWEST_TASK)
             yield line + (task if len(task) <= room else f"{task[: room - 3]}...")
 
-    def _row(self, facts: Facts) -> list[str]:
+    def _row(self, facts: Facts, totals: _Totals) -> list[str]:
         """Return one rollout's cells, and count it for the summary."""
-        name, reward = self._name(facts), facts["reward"]
-        self._states[facts["state"]] += 1
-        if reward is not None:
-            self._rewards, self._rewarded = self._rewards + reward, self._rewarded + 1
+        name = self._name(facts)
+        reward = facts["reward"]
+        restarts = facts["restarts"]
+        totals.add(facts["state"], reward)
         if facts["reason"] is not None:
             self._reasons[facts["state"], facts["reason"]].append(name)
+        for reason in {restart["reason"] for restart in restarts} - {""}:
+            self._reasons["after a restart", reason].append(name)
         cells = {
             **facts,
             "id": name,
+            "weights": describe_versions(facts["versions"]) or None,
+            "kept": restarts[-1]["turns_kept"] if restarts else None,
+            "repeated": sum(it["calls_repeated"] for it in restarts) if restarts else None,
             "reward": None if reward is None else f"{reward:.4g}",
             "end": None if facts["end"] == "unfinished" else facts["end"],
             "task": _task(facts["task"]),
         }
-        return [NONE if cells[key] is None else plain(str(cells[key])) for key in COLUMNS]
+        return [NONE if cells[key] is None else plain(str(cells[key])) for key in self._columns]
 
     def _name(self, facts: Facts) -> str:
         """Return the shortest name by which `quiesce rollout` finds exactly this run."""
@@ -193,23 +225,43 @@ class Table:
             files: How many files of archived rollouts were read.
             stopped: Whether the trainer is known to have stopped.
         """
-        if stopped and self._states["running"]:
+        states = self._training.states + self._evaluations.states
+        if stopped and states["running"]:
             yield "the trainer has stopped: 'running' means unfinished when the snapshot was taken"
+        yield from restart_lines(self._restarts)
         for (state, reason), names in self._reasons.items():
             more = f" and {len(names) - MOST_NAMED:,} more" if len(names) > MOST_NAMED else ""
             yield f"{', '.join(names[:MOST_NAMED])}{more} ({state}): {reason}"
-        shown = self._states.total()
         line = counted(self._total, "run" if self._every else "rollout")
-        line = line if shown == self._total else f"{shown:,} of {line}"
+        line = line if states.total() == self._total else f"{states.total():,} of {line}"
         places = [snapshot, counted(files, "kept file") if files else None]
         line += f" in {' and '.join(filter(None, places))}"
-        if shown:
-            line += ": " + ", ".join(f"{n:,} {state}" for state, n in self._states.most_common())
+        yield f"{line}: {self._training.describe()}" if self._training.states else line
+        if self._evaluations.states:
+            yield f"evaluations, counted apart: {self._evaluations.describe()}"
+
+
+class _Totals:
+    """The states and the mean reward of some rows."""
+
+    def __init__(self) -> None:
+        self.states = Counter[str]()
+        self._rewards = 0.0
+        self._rewarded = 0
+
+    def add(self, state: str, reward: float | None) -> None:
+        self.states[state] += 1
+        if reward is not None:
+            self._rewards += reward
+            self._rewarded += 1
+
+    def describe(self) -> str:
+        text = ", ".join(f"{count:,} {state}" for state, count in self.states.most_common())
         if self._rewarded:
-            line += f"; mean reward {self._rewards / self._rewarded:.4g}"
-            if self._rewarded < shown:
-                line += f" of the {self._rewarded:,} with a reward"
-        yield line
+            text += f"; mean reward {self._rewards / self._rewarded:.4g}"
+            if self._rewarded < self.states.total():
+                text += f" of the {self._rewarded:,} with a reward"
+        return text
 
 
 def _task(task: Any) -> str | None:

@@ -6,9 +6,9 @@ import argparse
 import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 from quiesce.cli.command import print_result
+from quiesce.monitoring.restarts import other_costs, read_restarts, restart_lines
 from quiesce.monitoring.status import (
     STATUS,
     describe_writer,
@@ -18,6 +18,7 @@ from quiesce.monitoring.status import (
 )
 from quiesce.participants.controller.reported import MEANINGS, RESTORE
 from quiesce.query.locations import OK, Failed, locate, path_of
+from quiesce.storage.parts.shared_log import FOLDER as LOG_FOLDER
 
 LITTLE_BYTES = 2**20
 LABELS = {"held_s": "seconds held", "ends": "rollout runs ended"}
@@ -35,10 +36,16 @@ def execute(args: argparse.Namespace) -> int:
     try:
         data = read_status(path)
         status = with_liveness(data)
+        restarts = read_restarts(root)
+        status["restarts"] = [restart.totals() for restart in restarts]
+        if is_outdated := status["trainer"] == "exited" and (root / LOG_FOLDER).is_dir():
+            status["forecast"] = None  # The job's log is newer, and a restart continues from that.
         lines = [
             *_disk_full_warning(root),
             *status_lines(status),
-            *_costs(status),
+            *(["`quiesce rollouts` lists what a restart will find"] if is_outdated else ()),
+            *restart_lines(restarts),
+            *_costs(other_costs(status.get("costs") or {}, restarts)),
             describe_writer(data),
         ]
     except FileNotFoundError:
@@ -67,9 +74,8 @@ def _root(path: Path) -> Path:
     return path if (path / STATUS).exists() else locate(path).root
 
 
-def _costs(status: Mapping[str, Any]) -> Iterator[str]:
+def _costs(costs: Mapping[str, float]) -> Iterator[str]:
     """Yield a line for each cost so far, such as `turns redone: 12 (restore 9, sandbox 3)`."""
-    costs = status.get("costs") or {}
     for name in MEANINGS:
         parts = [
             f"{key.partition('/')[2]} {_number(count)}"

@@ -11,6 +11,7 @@ import json
 import re
 import shutil
 import sys
+import textwrap
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from html import escape
 from typing import Any, Literal
@@ -18,10 +19,11 @@ from typing import Any, Literal
 from attrs import frozen
 
 from quiesce.cli.command import MAX_CHARS
+from quiesce.cli.context import RolloutContext
 from quiesce.models.apis.content import Message, value_of, without_base64
 from quiesce.models.apis.replies import Tokens
 from quiesce.participants.histories.conversation import SHORTEST_REPEAT, Call, Conversation, Turn
-from quiesce.participants.histories.found import StoredHistory
+from quiesce.participants.histories.found import StoredHistory, describe_versions
 from quiesce.util.logs import counted, plain
 
 Kind = Literal["input", "output", "thought", "aside", "data", "note", "problem"]
@@ -29,7 +31,7 @@ ONE_LINE, DEEPEST = 80, 8  # JSON that is shorter, or nested more deeply, is pri
 GIST_LETTERS = 60
 OPEN_LINES, OPEN_LETTERS = 12, 800
 _USUAL_STOPS = ("stop", "tool_calls", "end_turn", "tool_use", "eos_token", "stop_sequence")
-_DATA_LABELS = ("tool", "tool call", "request", "result", "task")
+_DATA_LABELS = ("tool", "tool call", "request", "result", "task", "traceback")
 _COLUMNS = re.compile(r"\S  +\S|\n[ \t]{2}|\n\S+\n\S+\n")
 JUMPS = 4  # the number of links to turns in the top bar
 MOST_BLOCKS = 40  # per turn
@@ -79,7 +81,9 @@ class Section:
         return f"Turn {self.turn}" if self.turn else "Setup"
 
 
-def summary(found: StoredHistory, conversation: Conversation) -> list[Block]:
+def summary(
+    found: StoredHistory, conversation: Conversation, context: RolloutContext
+) -> list[Block]:
     """Return the blocks shown above the turns, such as the state, task and result."""
     end = "" if conversation["error"] is None else conversation["end"].replace("_", " ")
     # The snapshot or file that the rollout came from may have counts that its journal lacks.
@@ -92,8 +96,18 @@ def summary(found: StoredHistory, conversation: Conversation) -> list[Block]:
     state = _listed(
         found.state.replace("_", " "), found.reason, end, reward, f"run {conversation['run']}"
     )
+    step = "" if context.step is None else str(context.step)
+    if context.is_evaluation:
+        step = f"an evaluation after step {step}" if step else "an evaluation"
     blocks = [
         Block("data", "state", state),
+        Block("data", "step", step),
+        Block("data", "weights", describe_versions(found.versions)),
+        Block("data", "marks", ", ".join(context.marks)),
+        *(
+            Block("note", "restart", f"At {restart.title}: {record.describe()}.")
+            for restart, record in context.restarts
+        ),
         Block("data", "in all", _listed(*totals) if turns else ""),
         *(
             Block("data", "fork", f"of {fork['parent']} after {counted(fork['turns'], 'turn')}")
@@ -107,6 +121,7 @@ def summary(found: StoredHistory, conversation: Conversation) -> list[Block]:
             "result",
             "" if conversation["result"] is None else _outline(conversation["result"]),
         ),
+        Block("problem", "traceback", textwrap.dedent(conversation["traceback"] or "")),
         Block("problem", "error", conversation["error"] or ""),
         Block(
             "data",
@@ -406,7 +421,7 @@ h2 small { display: inline-block; color: var(--dim); font-size: .8rem; font-weig
 .aside { color: var(--dim) } .note .text { color: var(--note) }
 .problem .text, .problem .label, nav .bad { color: var(--bad) }
 .aside, .turn .problem, .turn .note, #top .block {
-  display: grid; grid-template-columns: 3.9rem 1fr; align-items: baseline }
+  display: grid; grid-template-columns: 4.3rem 1fr; align-items: baseline }
 summary { padding: .25rem 0; color: var(--link); cursor: pointer;
   font: .8rem system-ui, sans-serif }
 nav { padding: .2rem .8rem 2rem; border-top: 1px solid var(--line); font-size: .87rem }
@@ -465,7 +480,7 @@ def _link(section: Section) -> str:
     mark = ' class="bad"' if failed else ""
     gist = ("\N{BALLOT X} " if failed else "") + _text(section.gist if section.turn else "Setup")
     number = section.turn or ""
-    return f'<a{mark} href="#turn-{section.turn}"><b>{number}</b><span>{gist}</span></a>'
+    return f'<a{mark} href="#turn-{section.turn}"><b>{number}</b><span dir="auto">{gist}</span></a>'
 
 
 def _section(section: Section) -> str:
@@ -480,7 +495,7 @@ def _section(section: Section) -> str:
 def _block(block: Block) -> str:
     """Render a labelled text as HTML, with the rest of a long text collapsed."""
     text = _normalize_whitespace(block.text)
-    start = _preview(text)
+    start = text if block.label == "traceback" else _preview(text)
     shown = _text(start)
     if rest := text[len(start) :]:  # browsers search inside <details>, and open it on a match
         more = _text(rest.removeprefix("\n"))
@@ -488,7 +503,7 @@ def _block(block: Block) -> str:
     fixed = " fixed" if block.fixed else ""
     return (
         f'<div class="block {block.kind}{fixed}"><div class="label">{_text(block.label)}</div>'
-        f'<div class="text">{shown}</div></div>'
+        f'<div class="text" dir="{"ltr" if block.fixed else "auto"}">{shown}</div></div>'
     )
 
 
@@ -536,13 +551,14 @@ class Screen:
             blocks = [*blocks[:half], gap, *blocks[-half:]]
         for block in blocks:
             label = block.label[:LABEL]
-            for line in self._text(_normalize_whitespace(block.text)):
+            in_full = self._in_full or block.label == "traceback"  # Its last lines matter most.
+            for line in self._text(_normalize_whitespace(block.text), in_full=in_full):
                 yield f"  {label:{LABEL}} {line}".rstrip(" ")
                 label = ""
 
-    def _text(self, text: str) -> Iterator[str]:
+    def _text(self, text: str, *, in_full: bool) -> Iterator[str]:
         """Yield a text's wrapped lines, shortened unless full output was requested."""
-        start = text if self._in_full else _preview(text)
+        start = text if in_full else _preview(text)
         for line in start.split("\n"):
             yield from self._wrapped(line)
         if rest := text[len(start) :]:

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 import quiesce
+from quiesce.monitoring.restarts import read_restarts
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.rollouts import read
 from tests.jobs import agents, shared_agents
@@ -56,6 +57,13 @@ async def test_only_the_rollouts_that_have_used_shared_state_go_back(model, tmp_
     folder = await crashed_after_a_snapshot(model, tmp_path / "run", more)
     await assert_each_ticket_is_given_once(folder, model, more)
     assert model.repeated == {("finishes with one", 2)}
+    [restart] = read_restarts(folder)
+    assert [(it.turns_kept, it.calls_repeated, bool(it.reason)) for it in restart.rollouts] == [
+        (3, 1, True),
+        (3, 1, False),
+        (2, 1, True),
+        (3, 0, False),
+    ]
 
 
 async def test_shared_state_comes_back_if_its_only_user_has_finished_since(model, tmp_path):
