@@ -26,6 +26,22 @@ async def agent(task):
     return None if task["reward"] is None else task["reward"] + task["generation"] / 10
 
 
+def check_seed(seed):
+    raise ValueError(f"seed {seed} is unlucky")
+
+
+def flaky(task):
+    """Name no model, and fail at one of two places unless REPAIRED is set."""
+    body = {"messages": [{"role": "user", "content": str(task["seed"])}]}
+    httpx.post(f"{task['url']}/v1/chat/completions", json=body)
+    if "REPAIRED" not in os.environ:
+        if task["seed"] < 2:
+            raise KeyError("rare")
+        if task["seed"] < 12:
+            check_seed(task["seed"])
+    return 1.0
+
+
 async def train(url):
     """Play each list in steps.json as a step, evaluate, and print each step's mean reward."""
     with open("steps.json") as file:  # noqa: ASYNC230

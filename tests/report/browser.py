@@ -27,6 +27,7 @@ class Browser:
         self._unread = b""
         self._number = 0
         self._session = {}
+        self._document = "document"
         self.events = []
         self._attach(self.call("Target.createTarget", url="about:blank")["targetId"])
 
@@ -66,7 +67,8 @@ class Browser:
         self.wait_for("document.getElementById('position')?.textContent")
 
     def evaluate(self, expression):
-        result = self.call("Runtime.evaluate", expression=expression, returnByValue=True)
+        scoped = f"(document => ({expression}))({self._document})"
+        result = self.call("Runtime.evaluate", expression=scoped, returnByValue=True)
         assert "exceptionDetails" not in result, result
         return result["result"].get("value")
 
@@ -87,22 +89,36 @@ class Browser:
         self.evaluate("document.getElementById('search').focus()")
         self.call("Input.insertText", text=text)
 
+    def press(self, key, code):
+        for kind in ("rawKeyDown", "keyUp"):
+            self.call("Input.dispatchKeyEvent", type=kind, key=key, windowsVirtualKeyCode=code)
+
+    def click_at(self, x, y):
+        for kind in ("mousePressed", "mouseReleased"):
+            self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+
+    def reload(self):
+        self.evaluate("document.getElementById('position').id = 'old'")
+        self.call("Page.reload")
+        self.wait_for("document.getElementById('position')?.textContent")
+
+    def show_conversations(self, button="#rollouts td button"):
+        """Click a button, and return the titles of the conversations that it opens."""
+        self.click(button)
+        self.wait_for("document.querySelector('iframe')")
+        self.wait_for("!document.querySelector('iframe:not([data-ready])')")
+        frames = "[...document.querySelectorAll('iframe')]"
+        return self.evaluate(f"{frames}.map(one => one.contentDocument.title)")
+
     @contextlib.contextmanager
     def conversation(self):
-        """Open the first conversation in the table, and direct calls to its frame meanwhile."""
-        self.click("#rollouts td button")
-        frames = []
-        while not frames:
-            targets = self.call("Target.getTargets")["targetInfos"]
-            frames = [target for target in targets if target["url"] == "about:srcdoc"]
-        tab = self._session
-        self._session = {}
-        self._attach(frames[0]["targetId"])
+        """Open the first conversation in the table, and evaluate in its frame meanwhile."""
+        self.show_conversations()
+        self._document = "document.querySelector('iframe').contentDocument"
         try:
-            self.wait_for("document.querySelector('nav a')")
             yield
         finally:
-            self._session = tab
+            self._document = "document"
 
     def alarms(self):
         """Return the dialogs, errors and requests that the page has caused."""

@@ -1,8 +1,6 @@
 """Reports of real runs and jobs that were killed and continued, in Chromium."""
 
 import json
-import shutil
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +8,6 @@ from starlette.responses import JSONResponse
 
 from tests.jobs.model import Model, wait_until
 from tests.jobs.support import finish, python, saved_turns
-from tests.report.browser import chromium
 from tests.unit.quiesce.cli.support import KEY, unpacked, write_run
 
 pytestmark = [pytest.mark.report, pytest.mark.timeout(900)]
@@ -21,14 +18,6 @@ RUN = '"><img src=x onerror=alert(4)>'
 ENVIRONMENT = {"SEARCH_API_KEY": KEY}
 REWARDS = [1, 0, "raise", None, 0.5, 0.25, 1, 0]
 HELD = 4  # The tasks from this one on are unfinished at the kill, after two turns.
-
-
-@pytest.fixture(scope="module")
-def browser(tmp_path_factory):
-    if Path("/proc/net/route").read_text().splitlines()[1:] or not shutil.which("chromium"):
-        pytest.skip("needs Chromium in a network namespace without routes: make test-report")
-    with chromium(tmp_path_factory.mktemp("profile")) as started:
-        yield started
 
 
 @pytest.fixture(scope="module")
@@ -94,6 +83,7 @@ def run(model, tmp_path_factory):
     folder = tmp_path_factory.mktemp("run")
     (folder / "tasks.json").write_text(json.dumps(tasks_for(model)))
     options = ("--agent", "tests.report.agents:agent", "--model", model.url, "-n", 2, "--out", RUN)
+    options += ("--pass-reward", 0.1)
     return kill_and_continue(model, folder, RUN, ("-m", "quiesce", "run", "tasks.json", *options))
 
 
@@ -143,12 +133,28 @@ def test_an_unfinished_folder_says_so(played):
     assert played.killed.scores == played.running.scores
 
 
-def test_the_turns_that_a_kill_did_not_cost_are_counted(browser, played):
-    [recovery] = played.ended.recovery
-    assert recovery.pop("costs")["turns_redone"] == 0
-    assert recovery == {"restarts": 1, "rollouts": 8, "turns": 16, "tokens": 8 * (5 + 1)}
+def test_a_restart_shows_its_kept_turns_and_repeated_calls(browser, played):
     browser.open(played.ended.page)
-    assert "16 turns, 48 generated tokens, in 8 rollouts" in browser.texts(".facts td")
+    [text] = browser.texts(".restarts td")
+    assert text.startswith("0 finished and 8 unfinished rollouts: 16 turns kept, 8 calls repeated.")
+    assert ("8 in step 2" in text) == (played.path.name == "job")
+    browser.click("[data-filters=restarted]")
+    assert browser.texts("#position") == ["1 to 8 of 8"]
+    with browser.conversation():
+        assert "2 turns kept, 1 call repeated" in browser.texts("#top")[0]
+
+
+def test_an_unfinished_run_passes_by_its_own_threshold(browser, run):
+    browser.open(run.killed.page)
+    assert browser.texts(".figure")[1] == "0.375"  # The rewards are 1, 1.1, 0 and 0.1 of 8 samples.
+
+
+def test_a_jobs_page_names_no_option_of_a_run(browser, job):
+    browser.open(job.ended.page)
+    [text] = browser.texts("main")
+    assert "2 failed, 2 returned no reward" in text
+    assert "--failed" not in text
+    assert "not recorded" not in text
 
 
 def test_a_run_pairs_with_a_job(browser, both):
@@ -172,13 +178,13 @@ def test_hostile_text_stays_text_and_no_key_is_in_the_page(browser, both):
 
 
 def test_a_conversation_opens_with_its_style_and_links(browser, run):
-    browser.open(run.ended.page)
+    browser.open(run.ended.page, 400)
     browser.search("p5_g1")
     with browser.conversation():
         assert browser.evaluate("document.title") == "p5_g1"
         assert browser.evaluate("getComputedStyle(document.querySelector('header')).top") == "0px"
         browser.click("nav a:last-child")
-        browser.wait_for("document.querySelector('#turn-3:target')")
+        browser.wait_for("document.scrollingElement.scrollTop > 0")
     browser.click("#close")
     browser.wait_for("!document.querySelector('iframe')")
     assert browser.alarms() == []

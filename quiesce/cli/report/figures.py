@@ -14,7 +14,9 @@ from typing import Any
 from attrs import asdict, evolve, frozen
 
 from quiesce.cli.report.folders import Folder, PlayedTask
+from quiesce.cli.report.leads import DifferingTask, error_groups
 from quiesce.jobs.reporting.scores import Samples, TaskMean, gives_rewards
+from quiesce.monitoring.restarts import restart_lines
 from quiesce.query.locations import USAGE, Failed
 from quiesce.run.rollout_result import RolloutResult
 from quiesce.run.summary import BatchSummary
@@ -120,38 +122,63 @@ class Difference:
         second_tasks: Iterable[PlayedTask],
         failed_reward: float,
     ) -> Difference:
-        first = _results_by_contents(first_tasks)
-        second = _results_by_contents(second_tasks)
-        shared = [key for key in first if key in second]
-        paired = [key for key in shared if Samples.of(first[key]) and Samples.of(second[key])]
-        totals = (Samples.of(chain(*side.values())) for side in (first, second))
-        if not all(gives_rewards(len(total.survivors), total.unscored) for total in totals):
-            paired = []
+        first = _by_contents(first_tasks)
+        second = _by_contents(second_tasks)
+        shared = len(first.keys() & second.keys())
+        means = _paired_means(first, second, failed_reward).values()
+        differences = [after - before for before, after in means]
         estimate = TaskMean()
-        differences = []
-        for key in paired:
-            before, after = (
-                Samples.of(side[key]).rewards(failed_reward) for side in (first, second)
-            )
-            differences.append(fmean(after) - fmean(before))
-            estimate.add(differences[-1])
+        for difference in differences:
+            estimate.add(difference)
         return cls(
             mean=estimate.mean,
             error=estimate.error,
             pairs=len(differences),
             higher=sum(difference > 0 for difference in differences),
             lower=sum(difference < 0 for difference in differences),
-            unscored=len(shared) - len(differences),
-            unpaired=(len(first) - len(shared), len(second) - len(shared)),
+            unscored=shared - len(differences),
+            unpaired=(len(first) - shared, len(second) - shared),
         )
 
 
-def _results_by_contents(tasks: Iterable[PlayedTask]) -> dict[object, list[RolloutResult]]:
-    results = defaultdict[object, list[RolloutResult]](list)
+type _TasksByContents = dict[object, list[PlayedTask]]
+
+
+def _by_contents(tasks: Iterable[PlayedTask]) -> _TasksByContents:
+    equal = defaultdict[object, list[PlayedTask]](list)
     for task in tasks:
-        key = task.digest or object()  # A task whose contents are unknown has no partner.
-        results[key] += task.results
-    return results
+        equal[task.digest or object()].append(task)  # One with unknown contents has no partner.
+    return equal
+
+
+def _paired_means(
+    first: _TasksByContents, second: _TasksByContents, failed_reward: float
+) -> dict[object, tuple[float, float]]:
+    """Return the mean reward in both folders of each task that has samples in both."""
+
+    def samples(tasks: Iterable[PlayedTask]) -> Samples:
+        return Samples.of(result for task in tasks for result in task.results)
+
+    totals = (samples(chain(*side.values())) for side in (first, second))
+    if not all(gives_rewards(len(total.survivors), total.unscored) for total in totals):
+        return {}
+    pairs = {key: (samples(first[key]), samples(second[key])) for key in first if key in second}
+    return {
+        key: (fmean(before.rewards(failed_reward)), fmean(after.rewards(failed_reward)))
+        for key, (before, after) in pairs.items()
+        if before and after
+    }
+
+
+def _differing_tasks(folders: Sequence[Folder], failed_reward: float) -> list[DifferingTask]:
+    """Return the tasks whose mean rewards differ between two folders, the most different first."""
+    first, second = (_by_contents(folder.tasks) for folder in folders)
+    tasks = [
+        DifferingTask.of((first[key], second[key]), means, failed_reward)
+        for key, means in _paired_means(first, second, failed_reward).items()
+        if means[0] != means[1]
+    ]
+    return sorted(tasks, key=lambda task: -abs(task.difference))
 
 
 @frozen
@@ -215,6 +242,8 @@ class ReportFigures:
         )
         self.scores = everything.scores
         self.difference = everything.difference()
+        self.differing = _differing_tasks(folders, failed_reward) if self.difference else []
+        self.errors = error_groups(folders)
         self.steps = [
             part for part in self._parts(lambda task: task.step) if part.value is not None
         ]
@@ -289,13 +318,24 @@ class ReportFigures:
             "steps": listed(self.steps),
             "evaluations": listed(self.evaluations),
             "by": {name: listed(parts) for name, parts in self.by_field.items()},
-            "recovery": [asdict(folder.recovery) for folder in self.folders],
+            "differing": [
+                {"means": task.means, "rollouts": [it.result.id for it in task.rollouts]}
+                for task in self.differing
+            ],
+            "restarts": [
+                [
+                    restart.totals() | {"repeated_in": folder.steps_of_repeats(restart)}
+                    for restart in folder.records.restarts
+                ]
+                for folder in self.folders
+            ],
         }
 
     def lines(self) -> Iterator[str]:
         """Yield the main figures for the terminal."""
-        for name, score in zip(self.names, self.scores, strict=True):
+        for name, score, folder in zip(self.names, self.scores, self.folders, strict=True):
             yield from _score_lines(name, score)
+            yield from restart_lines(folder.records.restarts, "  restart    ")
             if score.unfiltered:
                 yield from _score_lines(f"{name}, before the filter", score.unfiltered)
         if difference := self.difference:

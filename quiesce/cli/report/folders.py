@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import chain
@@ -12,21 +13,23 @@ from pathlib import Path
 from typing import Any
 
 from attrs import define, evolve, field, frozen
+from msgspec.structs import replace
 
+from quiesce.cli.context import JobRecords
 from quiesce.cli.masking import Masker
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.reporting.step_log import LoggedRollout, LoggedStep, read_steps
-from quiesce.models.apis.content import value_of
+from quiesce.jobs.reporting.step_log import LoggedRollout, LoggedStep
+from quiesce.models.apis.content import value_of, without_base64
+from quiesce.monitoring.restarts import Restart
 from quiesce.monitoring.status import STATUS, liveness, read_status
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR
 from quiesce.participants.histories.archive import FOLDER
-from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.found import StoredHistory
-from quiesce.participants.histories.history import turns_of
 from quiesce.query import archive_files
 from quiesce.query.archive_files import Warn
 from quiesce.query.locations import Failed, root_of
 from quiesce.query.search import FoundRun, Search
+from quiesce.run.provenance import models_of
 from quiesce.run.results_file import RESULTS_FILE, IndexSet, read_tasks
 from quiesce.run.rollout_result import RolloutResult
 from quiesce.run.run import DIGEST_FILE
@@ -35,13 +38,16 @@ from quiesce.run.summary import SUMMARY_FILE, BatchSummary
 from quiesce.sandboxes.terminal.fallback import SANDBOX_FIELD
 from quiesce.sandboxes.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.storage.disk.line_file import LineFile
-from quiesce.storage.folder.root import read_records
 from quiesce.storage.journal.values import without_pickle
 from quiesce.util.json_values import finite, mapping
 from quiesce.util.logs import counted
 
 PREVIEW_CHARS = 200
 MASKED_CHARS = 2000  # A text is masked before it is cut, so that no part of a key remains.
+MAX_TASK_CHARS = 20 * 10**6  # of each folder's whole tasks, which the page can search
+UNKNOWN_ERROR = "The folder no longer has the error of this sample."
+_FRAME = re.compile(r'^  File "(.*)", line (\d+), in (.*)$', re.MULTILINE)
+_LIBRARY = re.compile(r"-packages/|/lib/python3|^<frozen ")
 _LIVENESS = {
     "running": "It was still running when this page was written.",
     "stopped": "It was suspended when this page was written.",
@@ -50,18 +56,21 @@ _LIVENESS = {
 }
 
 
-@frozen
+@frozen(eq=False)
 class RolloutFigures:
     """A rollout's figures, without the texts of its task and result.
 
     Attributes:
         run: Its line in the archive, if it still has one.
-        incarnation: The start of the run or job that received it.
+        place: The file, line and function in which the agent has raised its error, or "".
+        replaced: Its failed samples that a retry has replaced, and that still count in the score.
     """
 
     result: RolloutResult
     run: FoundRun | None
-    incarnation: int
+    place: str = ""
+    versions: Sequence[int] = ()
+    replaced: Sequence[RolloutFigures] = ()
 
 
 @frozen
@@ -70,13 +79,14 @@ class PlayedTask:
 
     Attributes:
         digest: A digest of its contents, or None if they were not kept.
+        text: Its fields on one line, without keys.
         values: Its value for each field of `--by` that it has.
         is_rejected: Whether the `keep` of a stream has dropped it.
     """
 
     rollouts: Sequence[RolloutFigures]
     digest: bytes | None
-    preview: str
+    text: str
     values: Mapping[str, Any]
     step: int | None = None
     is_rejected: bool = False
@@ -85,23 +95,9 @@ class PlayedTask:
     def results(self) -> list[RolloutResult]:
         return [rollout.result for rollout in self.rollouts]
 
-
-@define
-class Recovery:
-    """What restarts have kept and cost.
-
-    Attributes:
-        rollouts: How many rollouts have turns from before a restart.
-        turns: The number of those turns.
-        tokens: What those turns generated, or None if the model did not say.
-        costs: The counters of `Job.costs`, or None if the folder lacks them.
-    """
-
-    restarts: int
-    costs: Mapping[str, float] | None
-    rollouts: int = 0
-    turns: int = 0
-    tokens: int | None = 0
+    @property
+    def preview(self) -> str:
+        return _cut(self.text)
 
 
 @define
@@ -110,18 +106,21 @@ class Folder:
 
     Attributes:
         settings: The options of a run, or None for a job.
+        costs: The counters of `Job.costs`.
         tasks: The tasks that make up its score.
         evaluations: The tasks of each call to `Job.evaluate`.
         measured: How many rollouts had each value, for the columns in `PROVENANCE`.
         fields: The names of the fields that its tasks have.
         notices: What a reader must know to interpret its figures.
+        cut_tasks: How many tasks have only the start of each field in their text.
     """
 
     path: Path
     settings: BatchSettings | None
     archive: Search | None
     masker: Masker
-    recovery: Recovery
+    records: JobRecords
+    costs: Mapping[str, float]
     pass_reward: float = 1.0
     failed_reward: float | None = None
     tasks: list[PlayedTask] = field(factory=list)
@@ -129,6 +128,7 @@ class Folder:
     measured: dict[str, Counter[str]] = field(factory=lambda: defaultdict(Counter))
     fields: set[str] = field(factory=set)
     notices: list[str] = field(factory=list)
+    cut_tasks: int = 0
 
     def all_tasks(self) -> list[PlayedTask]:
         return [*self.tasks, *(task for tasks in self.evaluations for task in tasks)]
@@ -138,8 +138,21 @@ class Folder:
 
     def shortened(self, text: str) -> str:
         """Return the masked start of a text, on one line."""
-        start = " ".join(self.masker.text(text[:MASKED_CHARS]).split())
-        return start if len(start) <= PREVIEW_CHARS else f"{start[:PREVIEW_CHARS]}…"
+        return _cut(" ".join(self.masker.text(text[:MASKED_CHARS]).split()))
+
+    def steps_of_repeats(self, restart: Restart) -> dict[str, int]:
+        """Count a restart's repeated calls by the step or evaluation that has returned them."""
+        repeated = {rollout.id: rollout.calls_repeated for rollout in restart.rollouts}
+        counts = Counter[str]()
+        for step in self.records.steps:
+            name = f"{'the evaluation after ' * step.is_evaluation}step {step.step}"
+            for rollout in chain(*step.groups, *step.dropped.given_up, *step.dropped.rejected):
+                counts[name] += repeated.pop(rollout.id, 0)
+        return dict(+counts)
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= PREVIEW_CHARS else f"{text[:PREVIEW_CHARS]}…"
 
 
 def read_folder(argument: str, fields: Sequence[str], warn: Warn) -> Folder:
@@ -152,19 +165,22 @@ def read_folder(argument: str, fields: Sequence[str], warn: Warn) -> Folder:
 
 def _read(root: Path, fields: Sequence[str], warn: Warn) -> Folder:
     settings = BatchSettings.read(root)
-    steps = read_steps(root)  # first, so that the archive has each of their rollouts
+    records = JobRecords(root)  # first, so that the archive has each rollout of its steps
+    steps = records.steps
     has_archive = bool(archive_files.files_in(root / FOLDER))
     summary = _json_in(root / SUMMARY_FILE)
     status = _status_of(root)
-    restores = read_records(root) if (root / "lineage").is_dir() else []
     folder = Folder(
         path=root,
         settings=settings,
         archive=Search(root / FOLDER, None, None, warn) if has_archive else None,
         masker=Masker(root),
-        recovery=Recovery(max(len(restores) - 1, 0), status.get("costs") or summary.get("costs")),
+        records=records,
+        costs=status.get("costs") or summary.get("costs") or {},
     )
-    if (pass_reward := finite(summary.get("pass_reward"))) is not None:
+    if settings is not None and settings.pass_reward is not None:
+        folder.pass_reward = settings.pass_reward
+    elif (pass_reward := finite(summary.get("pass_reward"))) is not None:
         folder.pass_reward = pass_reward
     if status and (notice := _LIVENESS.get(liveness(status))):
         folder.notices.append(notice)
@@ -188,8 +204,8 @@ def _read(root: Path, fields: Sequence[str], warn: Warn) -> Folder:
             f"{root} has no finished rollouts to report. A job keeps them in {root / FOLDER}, "
             "unless it has keep_rollouts=False or moves them to a bucket."
         )
-    if has_archive and folder.recovery.restarts:
-        _count_kept_turns(folder, Search(root / FOLDER, None, None, warn, forkable=True))
+    if settings is None and not any(folder.measured["model"]):
+        folder.measured["model"] = reader.served_models
     return folder
 
 
@@ -206,11 +222,18 @@ def _status_of(root: Path) -> Mapping[str, Any]:
 
 
 class _Reader:
-    """Fills in the tasks of a `Folder` from its results, its steps, or only its archive."""
+    """Fills in the tasks of a `Folder` from its results, its steps, or only its archive.
+
+    Attributes:
+        served_models: A job's rollouts by the models in their replies, as far as one of each task
+            shows. An agent need not name its model in its requests.
+    """
 
     def __init__(self, folder: Folder, fields: Sequence[str]) -> None:
         self._folder = folder
         self._fields = fields
+        self._room_chars = MAX_TASK_CHARS
+        self.served_models = Counter[str]()
         self._runs = defaultdict[str, list[FoundRun]](list)  # oldest first
         for run in folder.archive.runs(every=True) if folder.archive else ():
             self._runs[run.head.rollout_id].append(run)
@@ -252,12 +275,30 @@ class _Reader:
         result.task = ""
         result.result = ""
         result.error = self._folder.shortened(result.error)
-        runs = self._runs.get(result.id)
-        return (
-            RolloutFigures(result, runs[-1], runs[-1].head.incarnation)
-            if runs
-            else RolloutFigures(result, None, 0)
-        )
+        return self._figures(result, self._runs.get(result.id, []))
+
+    def _figures(
+        self, result: RolloutResult, runs: Sequence[FoundRun], versions: Sequence[int] = ()
+    ) -> RolloutFigures:
+        """Join a result with its runs in the archive, of which the last one has produced it."""
+        folder = self._folder
+        run = runs[-1] if runs else None
+        found = folder.load(run, brief=True) if result.failed else None
+        replaced: list[RolloutFigures] = []
+        for earlier in reversed(runs[:-1]):
+            if len(replaced) == result.resampled:
+                break
+            failure = folder.load(earlier, brief=True)
+            if failure and failure.history.end == AGENT_ERROR:
+                logged = LoggedRollout(result.id, AGENT_ERROR, turns=failure.turns or 0)
+                figures = replace(self._result_of(logged, failure), task_index=result.task_index)
+                replaced.insert(0, self._figures(figures, [earlier]))
+        for _ in range(result.resampled - len(replaced)):
+            figures = self._result_of(LoggedRollout(result.id, "failed"), None)
+            figures = replace(figures, task_index=result.task_index, error=UNKNOWN_ERROR)
+            replaced.insert(0, RolloutFigures(figures, None))
+        place = folder.shortened(_place_in(found.history.traceback)) if found else ""
+        return RolloutFigures(result, run, place, versions, replaced)
 
     def read_steps(self, steps: Sequence[LoggedStep]) -> None:
         """Read the rollouts that a job's steps and evaluations have returned."""
@@ -292,10 +333,8 @@ class _Reader:
     def _of_logged(self, logged: LoggedRollout, incarnation: int) -> RolloutFigures:
         # A later start may have played the same id again, for a step that it has not returned yet.
         runs = [run for run in self._runs.get(logged.id, ()) if run.head.incarnation <= incarnation]
-        run = runs[-1] if runs else None
-        return RolloutFigures(
-            self._result_of(logged, self._folder.load(run, brief=True)), run, incarnation
-        )
+        found = self._folder.load(runs[-1] if runs else None, brief=True)
+        return self._figures(self._result_of(logged, found), runs, logged.versions)
 
     def read_archive(self) -> None:
         """Read the newest run of each rollout, for a job that has not recorded any step."""
@@ -314,7 +353,7 @@ class _Reader:
                 if one.head.incarnation == run.head.incarnation and one.head.run < run.head.run
             )
             logged.resampled = sum(one.history.end == AGENT_ERROR for one in replaced if one)
-            rollout = RolloutFigures(self._result_of(logged, found), run, found.incarnation)
+            rollout = self._figures(self._result_of(logged, found), [*earlier, run])
             if history.prompt is None:
                 groups[json.dumps(self._contents([rollout]) or logged.id)].append(rollout)
             else:
@@ -369,6 +408,8 @@ class _Reader:
         """Return the task as the trainer gave it, without the `generation` that a job adds."""
         for rollout in reversed(rollouts):
             if (found := self._folder.load(rollout.run)) and (task := found.history.task):
+                if served := models_of((), found.history):
+                    self.served_models[served] += len(rollouts)
                 is_added = rollout.result.id.endswith(f"_g{task.get('generation')}")
                 if is_added or found.history.prompt is None:
                     task.pop("generation", None)
@@ -385,14 +426,21 @@ class _Reader:
             for name in self._fields
             if (value := _field(contents, name)) is not None
         }
-        preview = " · ".join(
+        texts = [
             f"{name}: {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
             for name, value in contents.items()
-        )
+        ]
+        text = without_base64(" · ".join(texts))
+        if len(text) <= self._room_chars:
+            self._room_chars -= len(text)
+            text = " ".join(folder.masker.text(text).split())
+        else:
+            text = " · ".join(map(folder.shortened, texts))
+            folder.cut_tasks += 1
         if FOLDER_FIELD in contents:  # A Harbor task is the same in another folder or sandbox.
             contents = contents | {FOLDER_FIELD: "", SANDBOX_FIELD: ""}
         digest = hashlib.sha256(json.dumps(contents, sort_keys=True).encode()).digest()
-        return PlayedTask(rollouts, digest, folder.shortened(preview), values)
+        return PlayedTask(rollouts, digest, text, values)
 
 
 def _field(task: Any, name: str) -> Any:
@@ -403,28 +451,11 @@ def _field(task: Any, name: str) -> Any:
     return _field(mapping(task).get(first), rest) if dot else None
 
 
-def _count_kept_turns(folder: Folder, archive: Search) -> None:
-    """Count the turns that an earlier start generated than the one that received their rollout.
-
-    These are turns of finished rollouts, so none of them was redone later.
-    """
-    recovery = folder.recovery
-    for rollout in (rollout for task in folder.all_tasks() for rollout in task.rollouts):
-        if (run := rollout.run) is None or rollout.incarnation == 1:
-            continue
-        is_undisturbed = run.head.run == 0 and run.head.incarnation == rollout.incarnation
-        if is_undisturbed or (found := archive.load(run)) is None:
-            continue
-        history = found.history
-        earlier = {
-            key
-            for key, row in history.rows.items()
-            if row.get("incarnation", 0) < rollout.incarnation
-        }
-        if kept := tuple(turn for turn in turns_of(history.journal) if turn.row in earlier):
-            journal = evolve(history.journal, entries=kept)
-            generated = tokens(evolve(history, journal=journal))["generated"]
-            recovery.rollouts += 1
-            recovery.turns += len(kept)
-            is_known = generated is not None and recovery.tokens is not None
-            recovery.tokens = (recovery.tokens or 0) + (generated or 0) if is_known else None
+def _place_in(traceback: str) -> str:
+    """Return the innermost frame of the user's own code, or else the innermost one."""
+    frames = _FRAME.findall(traceback)
+    own = [frame for frame in frames if not _LIBRARY.search(frame[0])]
+    if not frames:
+        return ""
+    file, line, function = (own or frames)[-1]
+    return f"{'/'.join(Path(file).parts[-2:]).lstrip('/')}:{line} in {function}"

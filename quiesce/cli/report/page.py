@@ -21,15 +21,18 @@ from quiesce.cli.report.figures import (
     TaskSubset,
     is_unscored,
 )
-from quiesce.cli.report.folders import Folder
+from quiesce.cli.report.folders import Folder, RolloutFigures
 from quiesce.cli.report.markup import Content, Markup, render, tag
-from quiesce.cli.report.table import RolloutTable
+from quiesce.cli.report.table import MOST_ERROR_GROUPS, RolloutTable
 from quiesce.jobs.reporting.scores import Samples, gives_rewards
 from quiesce.models.apis.content import value_of
+from quiesce.monitoring.restarts import describe_earlier, describe_redone
 from quiesce.util.logs import counted
 
 MOST_VALUES = 200  # of a field
-MOST_LISTED = 5  # of errors, and of the values that a score mixes
+MOST_LISTED = 5  # of the values that a score mixes
+MOST_DIFFERING = 10
+MOST_RESTARTS = 20
 MOST_BARS = 11
 NONE = "\N{EN DASH}"
 MINUS = "\N{MINUS SIGN}"
@@ -73,6 +76,7 @@ def page(report: ReportFigures, most_conversations: int) -> str:
         _heading(report),
         _headline(report),
         [tag("p", notice, class_="notice") for notice in report.notices()],
+        _differing(report, table),
         _section("What was measured", _measured(report)),
         _rewards(report),
         tag(
@@ -81,9 +85,9 @@ def page(report: ReportFigures, most_conversations: int) -> str:
             _section("How rollouts ended", _ends(report)),
             class_="columns",
         ),
-        _errors(report),
-        _section("Crashes and restarts", _recovery(report)),
-        _section("Rollouts", _rollouts(table)),
+        _errors(report, table),
+        _section("Crashes and restarts", _restarts(report)),
+        _section("Rollouts", _rollouts(report, table)),
     )
     body = tag("body", main, _viewer(), table.elements(), tag("script", Markup(script)))
     return f"<!doctype html>\n{render(tag('html', head, body, lang='en'))}\n"
@@ -237,6 +241,8 @@ def _setup(folder: Folder) -> dict[str, Content]:
             facts["Time limit"] = f"{settings.timeout_s:g} s"
         if settings.max_turns:
             facts["Turn limit"] = f"{settings.max_turns:,}"
+    else:
+        del facts[MEASURED["agent_digest"]]  # A job records none.
     results = [rollout.result for task in folder.tasks for rollout in task.rollouts]
     facts["Turns"] = f"{sum(result.turns for result in results):,}"
     tokens = {
@@ -385,79 +391,98 @@ def _ends(report: ReportFigures) -> Markup:
     return _shares(report, counts, dict(sum(counts, Counter[str]()).most_common()))
 
 
-def _errors(report: ReportFigures) -> Markup | None:
-    errors = Counter(
-        (side, rollout.result.error)
-        for side, folder in enumerate(report.folders)
-        for task in folder.tasks
-        for rollout in task.rollouts
-        if rollout.result.error
-    )
-    rows = (
-        [_count(count), tag("td", _badge(report, side), tag("code", error))]
-        for (side, error), count in errors.most_common(MOST_LISTED)
-    )
-    more = f"Only the {MOST_LISTED} most common of {len(errors):,} messages are shown."
-    note = _note(more) if len(errors) > MOST_LISTED else None
-    return _section("Errors", note, _table(None, rows, "errors")) if errors else None
+def _opener(text: str, table: RolloutTable, *rollouts: RolloutFigures) -> Markup | None:
+    """Return a button that opens these conversations, if the page has them."""
+    if not all(map(table.can_open, rollouts)):
+        return None
+    rows = ",".join(str(table.row_number(rollout)) for rollout in rollouts)
+    return tag("button", text, class_="link", data_open=rows)
 
 
-def _recovery(report: ReportFigures) -> Content:
-    recoveries = [folder.recovery for folder in report.folders]
-    costs = ("turns_redone", "start_overs", "rollouts_recovered")
-    if not any(one.restarts or any(map((one.costs or {}).get, costs)) for one in recoveries):
-        return _note("No restart and no redone work are recorded.")
-    columns = []
-    for recovery in recoveries:
-        tokens = f", {counted(recovery.tokens, 'generated token')}" if recovery.tokens else ""
-        turns = tag("b", counted(recovery.turns, "turn"))
-        kept: Content = [turns, f"{tokens}, in {counted(recovery.rollouts, 'rollout')}"]
-        facts: dict[str, Content] = {
-            "Restarts": f"{recovery.restarts:,}",
-            "Kept across restarts": kept if recovery.turns else "none recorded",
-            "Redone": NOT_RECORDED,
-        }
-        if recovery.costs is not None:
-            facts |= _costs(recovery.costs)
-        columns.append(facts)
-    note = _note(
-        "Kept turns were generated before a restart and are part of the rollouts on this page. "
-        "Redone turns are a lower bound: a crash also loses the calls in flight, and the count of "
-        "its last seconds."
-    )
-    return [_side_by_side(report, columns), note]
+def _lister(text: str, filters: str) -> Markup:
+    """Return a button that turns on these filters of page.js in the list of rollouts."""
+    return tag("button", text, class_="link", data_filters=filters)
 
 
-def _costs(costs: Mapping[str, float]) -> dict[str, Content]:
-    def causes(name: str) -> Content:
-        prefix = f"{name}/"
-        listed = ", ".join(
-            f"{key.removeprefix(prefix).replace('_', ' ')}: {count:,.0f}"
-            for key, count in costs.items()
-            if key.startswith(prefix)
+def _differing(report: ReportFigures, table: RolloutTable) -> Markup | None:
+    if not report.differing:
+        return None
+    head = [tag("th", "Task")]
+    head += [tag("th", label, class_="number") for label in ("A", "B", f"B {MINUS} A", "")]
+    rows = []
+    for task in report.differing[:MOST_DIFFERING]:
+        numbers = [*(f"{mean:.4g}" for mean in task.means), f"{task.difference:+.4g}"]
+        ids = " and ".join(rollout.result.id for rollout in task.rollouts)
+        rows.append(
+            [
+                tag("td", table.label_of(task.task), dir="auto"),
+                *(tag("td", number.replace("-", MINUS), class_="number") for number in numbers),
+                tag("td", _opener("Compare", table, *task.rollouts) or ids, class_="number"),
+            ]
         )
-        return tag("span", f" ({listed})", class_="dim") if listed else None
-
-    turns = int(costs.get("turns_redone", 0))
-    tokens = int(costs.get("tokens_redone", 0))
-    estimate = f", an estimated {counted(tokens, 'generated token')}" if tokens else ""
-    redone: Content = [
-        "at least ",
-        tag("b", counted(turns, "turn")),
-        causes("turns_redone"),
-        estimate,
-    ]
-    facts: dict[str, Content] = {"Redone": redone if turns else "none recorded"}
-    for label, name in (
-        ("Started over", "start_overs"),
-        ("Continued after losing a server", "rollouts_recovered"),
-    ):
-        if count := int(costs.get(name, 0)):
-            facts[label] = [counted(count, "rollout"), causes(name)]
-    return facts
+    count = len(report.differing)
+    note = f"These are the {MOST_DIFFERING} largest of {count:,}. " * (count > MOST_DIFFERING)
+    return _section(
+        "Tasks that differ",
+        _table(head, rows, "leads differing"),
+        _note(note, _lister("List all their rollouts", "differs")),
+    )
 
 
-def _rollouts(table: RolloutTable) -> Iterator[Markup]:
+def _errors(report: ReportFigures, table: RolloutTable) -> Markup | None:
+    rows = []
+    for number, group in enumerate(report.errors[:MOST_ERROR_GROUPS]):
+        first, *others = group.messages
+        facts = [
+            f"at {group.place}" if group.place else "",
+            f"with {counted(len(others), 'other message')}" if others else "",
+            "in evaluations" if group.is_evaluation else "",
+        ]
+        where = tag("div", ", ".join(filter(None, facts)), class_="dim")
+        links = [
+            _opener("Example", table, group.rollouts[0]),
+            " ",
+            _lister("List", f"error{number}"),
+        ]
+        rows.append(
+            [
+                _count(len(group.rollouts)),
+                tag("td", _badge(report, group.side), tag("code", first), where),
+                tag("td", links, class_="number"),
+            ]
+        )
+    more = f"Only the {MOST_ERROR_GROUPS} most common of {len(report.errors):,} errors are shown."
+    note = _note(more) if len(report.errors) > MOST_ERROR_GROUPS else None
+    return _section("Errors", note, _table(None, rows, "leads errors")) if rows else None
+
+
+def _restarts(report: ReportFigures) -> Content:
+    rows = []
+    for side, folder in enumerate(report.folders):
+        restarts = folder.records.restarts
+        texts = []
+        if earlier := restarts[:-MOST_RESTARTS]:
+            texts.append(("Earlier", describe_earlier(earlier)))
+        for restart in restarts[-MOST_RESTARTS:]:
+            steps = folder.steps_of_repeats(restart)
+            where = ", ".join(f"{calls:,} in {step}" for step, calls in steps.items())
+            text = restart.describe() + (f" Of the repeated calls: {where}." if where else "")
+            texts.append((restart.title, text))
+        if redone := describe_redone(folder.costs, restarts):
+            texts.append(("Also redone" if restarts else "Redone", redone))
+        rows += [[tag("th", _badge(report, side), label), tag("td", text)] for label, text in texts]
+    if not rows:
+        return _note("No restart and no redone work are recorded.")
+    note = _note(
+        "A kept turn was generated before the restart, and not again. A repeated call was in "
+        "flight, or its reply was lost. ",
+        _lister("List those rollouts", "restarted"),
+    )
+    has_restarts = any(folder.records.restarts for folder in report.folders)
+    return [_table(None, rows, "facts restarts"), note if has_restarts else None]
+
+
+def _rollouts(report: ReportFigures, table: RolloutTable) -> Iterator[Markup]:
     if len(table.rows) < table.total:
         yield _note(
             f"Only the first {len(table.rows):,} of {table.total:,} rollouts are listed. The "
@@ -471,13 +496,12 @@ def _rollouts(table: RolloutTable) -> Iterator[Markup]:
             ".",
         )
     yield tag("noscript", _note("The list of rollouts needs JavaScript."))
-    hint = "Search ids, tasks and errors"
-    yield tag(
-        "div",
-        tag("input", type="search", id="search", placeholder=hint, aria_label=hint),
-        tag("select", id="filter", aria_label="Show"),
-        class_="controls",
-    )
+    if cut := sum(folder.cut_tasks for folder in report.folders):
+        yield _note(f"In {counted(cut, 'task')}, the search has only the start of each field.")
+    hint = "Search ids, tasks, ends and errors"
+    search = tag("input", type="search", id="search", placeholder=hint, aria_label=hint)
+    yield tag("div", search, class_="controls")
+    yield tag("div", id="filters", role="group", aria_label="Filters")
     yield tag("div", tag("table", tag("thead"), tag("tbody"), id="rollouts"), class_="scroll")
     yield tag(
         "div",
@@ -490,6 +514,9 @@ def _rollouts(table: RolloutTable) -> Iterator[Markup]:
 
 def _viewer() -> Markup:
     close = tag(
-        "div", tag("span", id="opened"), tag("button", "Close", id="close"), class_="controls"
+        "div",
+        tag("span", id="opened", dir="auto"),
+        tag("button", "Close", id="close"),
+        class_="controls",
     )
-    return tag("dialog", close, id="viewer", aria_label="Conversation")
+    return tag("dialog", close, tag("div", id="panes"), id="viewer", aria_label="Conversation")

@@ -21,6 +21,7 @@ from quiesce.cli import main
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.fsm.running.engine import SnapshotEngine
+from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.run.results_file import ResultsFile
 from quiesce.run.rollout_result import RolloutResult
@@ -81,6 +82,22 @@ def write_run(folder: Path, tasks: Iterable[tuple[Any, Sequence[Any]]], **column
     results.summary.write(folder, {})
     results.close()
     return folder
+
+
+def archive(folder: Path, name: str, text: str, incarnation: int = 1, **fields: Any) -> None:
+    reply = {"choices": [{"message": says("assistant", text)}]}
+    history = history_of([model_call([says("user", text)], reply)], finished=True)
+    journal = evolve(history.journal, task=json.dumps({"question": text}))
+    history = evolve(history, rollout_id=name, journal=journal, **fields)
+    asyncio.run(RolloutArchive(folder / "rollouts").keep(history, incarnation))
+
+
+def write_report(folder: Path, *arguments: object) -> Path:
+    """Run `quiesce report` in this folder, and return the new page."""
+    page = folder / f"{len(list(folder.glob('*.html')))}.html"
+    with contextlib.chdir(folder):
+        assert main(["report", *map(str, arguments), "--out", str(page)]) == 0
+    return page
 
 
 def unpacked(page: Path) -> dict[str, str]:

@@ -13,30 +13,19 @@ from statistics import mean, stdev
 from typing import Any
 
 import pytest
-from attrs import evolve
 
 from quiesce.cli import main
 from quiesce.cli.masking import Masker
-from quiesce.cli.report import table
+from quiesce.cli.report import folders, table
 from quiesce.jobs.reporting.step_log import StepLog
 from quiesce.jobs.results import Rollout
-from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.rollouts import read
 from quiesce.run.settings import BatchSettings
 from tests.released import kept, named, unpack
 from tests.security.support import HARMFUL, harmful_in
-from tests.unit.participants.histories.sample_histories import history_of, model_call, says
-from tests.unit.quiesce.cli.support import FAILED, KEY, MARKUP, Page, unpacked, write_run
+from tests.unit.quiesce.cli.support import FAILED, KEY, MARKUP, Page, archive, unpacked, write_run
 
 Reporter = Callable[..., Any]
-
-
-def archive(folder: Path, name: str, text: str, incarnation: int = 1, **fields: Any) -> None:
-    reply = {"choices": [{"message": says("assistant", text)}]}
-    history = history_of([model_call([says("user", text)], reply)], finished=True)
-    journal = evolve(history.journal, task=json.dumps({"question": text}))
-    history = evolve(history, rollout_id=name, journal=journal, **fields)
-    asyncio.run(RolloutArchive(folder / "rollouts").keep(history, incarnation))
 
 
 @pytest.fixture
@@ -133,6 +122,26 @@ def test_a_part_passes_by_the_rule_of_its_run(report: Reporter, tmp_path: Path) 
     (run / "summary.json").write_text(json.dumps({"pass_reward": 0.5}))
     [part] = report(run, "--by", "n")["by"]["n"]
     assert part["scores"][0]["passes"] == {"1": 0.5, "2": 1}
+
+
+def test_a_run_without_a_summary_passes_by_its_own_rule(report: Reporter, tmp_path: Path) -> None:
+    run = write_run(tmp_path / "run", [({"n": 0}, (0, -1))])
+    (run / "summary.json").unlink()
+    BatchSettings(samples=2, pass_reward=0).write(run)
+    assert report(run)["scores"][0]["passes"] == {"1": 0.5, "2": 1}
+
+
+def test_tasks_beyond_the_room_keep_the_start_of_each_field(
+    report: Reporter, tmp_path: Path, page: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(folders, "MAX_TASK_CHARS", 400)
+    tasks = [({"text": f"{'a ' * 150}end{n}", "id": f"id{n}"}, (0, 0)) for n in range(2)]
+    run = write_run(tmp_path / "run", tasks)
+    report(run)
+    assert re.findall(r"end\d|id\d", unpacked(page)["rows"]) == ["end0", "id0", "id1"]
+    assert "In 1 task," in Page(page).text
+    report(run, "--conversations", 0)
+    assert re.findall(r"end\d|id\d", unpacked(page)["rows"]) == []
 
 
 def test_a_mixed_score_gets_a_notice(report: Reporter, tmp_path: Path, page: Path) -> None:
