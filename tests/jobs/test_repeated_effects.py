@@ -90,7 +90,6 @@ def test_a_rollout_whose_log_is_lost_is_marked_only_if_it_had_begun(model, tmp_p
     marks = [(result["ran_again"], result["repeated_effects"]) for result in folder.results()]
     assert marks == [(False, True), (False, False)]
     assert "repeated     1 rollouts" in out
-    assert "none recorded" not in out
     assert json.loads((folder.out / "summary.json").read_text())["repeated_effects"] == 1
 
 

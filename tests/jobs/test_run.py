@@ -90,7 +90,7 @@ def test_the_same_command_continues_each_rollout(folder, model, number, status):
     assert (code, "Traceback" in err) == (status, False), err
     model.release()
     code, _, err = folder.run()
-    assert (code, "4 rollouts continue" in err) == (0, True), err
+    assert (code, "4 unfinished rollouts" in err) == (0, True), err
     folder.assert_complete(tasks)
     assert model.repeated == set()
 
@@ -113,7 +113,7 @@ def test_results_that_are_newer_than_the_snapshot_are_not_written_again(folder, 
     (folder.out / "started.jsonl").write_bytes(b"")
     model.calls.clear()
     code, _, err = folder.run("-n", 2)
-    assert (code, "4 rollouts continue" in err) == (0, True), err
+    assert (code, "4 unfinished rollouts" in err) == (0, True), err
     folder.assert_complete(tasks, samples=2)
     assert [turn for _, turn in model.calls] == [2] * 4
 

@@ -32,7 +32,7 @@ def test_misread_tasks_start_over_and_their_results_are_reported(tmp_path, model
     write(folder, tasks, {"ARROW:extension:name": "arrow.json"})
     code, out, err = folder.run()
     assert (code, "MISREAD      1 rollout " in out) == (0, True), err
-    assert "0 rollouts continue" in err
+    assert "0 turns kept" in err
 
     results.write_text("".join(results.read_text().splitlines(keepends=True)[1:]))
     code, out, err = folder.run()
