@@ -162,7 +162,7 @@ def test_rollouts_that_start_over_say_why(tmp_path, model):
     _, log = folder.complete(OPTIONS=json.dumps({"sampling": {"temperature": 0.5}}))
     assert (folder.repeats()["half/0"], folder.repeats()["half/1"]) == (3, 3)
     assert [accounts_in(log), *folder.later_accounts()] == [[(1, 1, 0, 6)]] * 5
-    assert "p1_g0, p1_g1 (after a restart): sampling has changed" in folder.printed("rollouts")
+    assert "p1_g0 (after a restart): sampling has changed" in folder.printed("rollouts")
 
 
 def test_a_restart_works_without_its_record(tmp_path, model):

@@ -23,7 +23,7 @@ _REASONS = {
     GAVE_UP: "its group has started over too often",
     OTHER_PROMPTS: "the trainer has passed other tasks",
     wire.RAN_AGAIN: "its agent sent other requests when it ran again",
-    wire.WENT_BACK: "its sandbox or tool could only be restored to an earlier turn",
+    wire.WENT_BACK: "it could only be restored to an earlier turn",
     **{str(cause): text for cause, text in ends.OUTAGES.items()},
 }
 
@@ -126,7 +126,7 @@ class RestartLog:
         earlier = {wire.capture_key(name, run) for run in runs}
         used = sum(key.partition("/")[0] in earlier for key in reply.rows)
         if used < self._records[name].turns_kept:
-            code = wire.WENT_BACK if wire.WENT_BACK in reply.resumptions else wire.RAN_AGAIN
+            code = wire.RAN_AGAIN if wire.RAN_AGAIN in reply.resumptions else wire.WENT_BACK
             self._correct(name, used, self._records[name].reason or reason_of(code))
 
     def _correct(self, name: str, turns_kept: int, reason: str) -> None:
