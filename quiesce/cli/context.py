@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 
 from quiesce.jobs.reporting import step_log
 from quiesce.jobs.reporting.step_log import LoggedRollout, LoggedStep
-from quiesce.monitoring.restarts import Restart, RestoredRollout, read_restarts
+from quiesce.monitoring.restarts import RestartAccount, RestoredRollout, read_restarts
 from quiesce.participants.histories.found import StoredHistory
 
 
@@ -29,7 +29,7 @@ class RolloutContext:
     step: int | None = None
     is_evaluation: bool = False
     marks: Sequence[str] = ()
-    restarts: Sequence[tuple[Restart, RestoredRollout]] = ()
+    restarts: Sequence[tuple[RestartAccount, RestoredRollout]] = ()
 
     def facts(self) -> dict[str, Any]:
         """Return the fields for JSON output."""
@@ -64,12 +64,12 @@ class JobRecords:
             for step in self.steps
             for rollout in chain(*step.groups, *step.dropped.given_up, *step.dropped.rejected)
         }
-        self._restored = defaultdict[str, list[tuple[Restart, RestoredRollout]]](list)
+        self._restored = defaultdict[str, list[tuple[RestartAccount, RestoredRollout]]](list)
         for restart in self.restarts:
             for record in restart.rollouts:
                 self._restored[record.id].append((restart, record))
 
-    def restarts_of(self, rollout_id: str) -> Sequence[tuple[Restart, RestoredRollout]]:
+    def restarts_of(self, rollout_id: str) -> Sequence[tuple[RestartAccount, RestoredRollout]]:
         return self._restored.get(rollout_id, ())
 
     def context_of(self, found: StoredHistory) -> RolloutContext:

@@ -45,7 +45,7 @@ class RestoredRollout(msgspec.Struct, frozen=True):
         return f"{text}, because {self.reason}" if self.reason else text
 
 
-class Restart(msgspec.Struct):
+class RestartAccount(msgspec.Struct):
     """One line of the file. A later line of the same incarnation replaces some of its rollouts.
 
     Attributes:
@@ -98,14 +98,14 @@ def _kept_and_repeated(turns: int, calls: int) -> str:
     return f"{counted(turns, 'turn')} kept, {counted(calls, 'call')} repeated"
 
 
-def read_restarts(root: Path) -> list[Restart]:
+def read_restarts(root: Path) -> list[RestartAccount]:
     """Return the restarts of a job or a run, oldest first. Damaged lines are left out."""
-    restarts: dict[int, Restart] = {}
+    restarts: dict[int, RestartAccount] = {}
     rollouts: dict[int, dict[str, RestoredRollout]] = {}
     with contextlib.suppress(OSError), (root / FILE).open("rb") as lines:
         for line in lines:
             try:
-                new = msgspec.convert(json.loads(line), Restart)
+                new = msgspec.convert(json.loads(line), RestartAccount)
             except (ValueError, RecursionError):
                 continue
             restarts.setdefault(new.incarnation, new)
@@ -115,13 +115,13 @@ def read_restarts(root: Path) -> list[Restart]:
     return list(restarts.values())
 
 
-def describe_earlier(restarts: Sequence[Restart]) -> str:
+def describe_earlier(restarts: Sequence[RestartAccount]) -> str:
     """Sum up restarts that get no line each. Their kept turns overlap, and so have no sum."""
     calls = sum(restart.totals()["calls_repeated"] for restart in restarts)
     return f"{counted(len(restarts), 'restart')}, with {counted(calls, 'call')} repeated."
 
 
-def restart_lines(restarts: Sequence[Restart], label: str = "restart ") -> Iterator[str]:
+def restart_lines(restarts: Sequence[RestartAccount], label: str = "restart ") -> Iterator[str]:
     """Yield a line for each of the newest restarts, which begins with `label`."""
     if earlier := restarts[:-MOST_PRINTED]:
         yield f"{label}earlier: {describe_earlier(earlier)}"
@@ -129,7 +129,7 @@ def restart_lines(restarts: Sequence[Restart], label: str = "restart ") -> Itera
         yield f"{label}at {restart.title}, with {restart.describe()}"
 
 
-def other_costs(costs: Mapping[str, float], restarts: Sequence[Restart]) -> dict[str, float]:
+def other_costs(costs: Mapping[str, float], restarts: Sequence[RestartAccount]) -> dict[str, float]:
     """Return the counters of `Job.costs`, without their estimates of what these restarts cost."""
     others = dict(costs)
     for name in ("turns_redone", "tokens_redone", "start_overs") if restarts else ():
@@ -137,7 +137,7 @@ def other_costs(costs: Mapping[str, float], restarts: Sequence[Restart]) -> dict
     return others
 
 
-def describe_redone(costs: Mapping[str, float], restarts: Sequence[Restart]) -> str:
+def describe_redone(costs: Mapping[str, float], restarts: Sequence[RestartAccount]) -> str:
     """Describe the work that was lost in other ways, as in an outage. It is "" if there is none."""
     costs = other_costs(costs, restarts)
     parts = []

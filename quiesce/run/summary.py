@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.jobs.reporting.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
-from quiesce.monitoring.restarts import Restart, describe_redone, restart_lines
+from quiesce.monitoring.restarts import RestartAccount, describe_redone, restart_lines
 from quiesce.run.rollout_result import PROVENANCE, RolloutResult
 from quiesce.storage.disk.line_file import write_atomically
 from quiesce.util.logs import counted
@@ -67,7 +67,7 @@ class BatchSummary:
         self.provenance = {column: Counter[str]() for column in PROVENANCE}
         self._marks = Counter[str]()
         self.skipped: Mapping[str, str] = {}  # why each task that is not played was left out
-        self.restarts: Sequence[Restart] = ()
+        self.restarts: Sequence[RestartAccount] = ()
         self.first_failure: RolloutResult | None = None
         self._reward = TaskMean()
         self._survivor_reward = TaskMean()

@@ -216,7 +216,7 @@ async def test_a_tool_that_is_too_slow_after_a_crash_starts_no_group_over(model,
 
 
 def logged_sessions(folder):
-    return sum(path.read_bytes().count(b"/session-") for path in logs_of(folder))
+    return sum(path.read_bytes().count(b"/session-localhost") for path in logs_of(folder))
 
 
 @pytest.mark.parametrize("parallel_calls", [False, True])

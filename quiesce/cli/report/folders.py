@@ -20,7 +20,7 @@ from quiesce.cli.masking import Masker
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.reporting.step_log import LoggedRollout, LoggedStep
 from quiesce.models.apis.content import value_of, without_base64
-from quiesce.monitoring.restarts import Restart
+from quiesce.monitoring.restarts import RestartAccount
 from quiesce.monitoring.status import STATUS, liveness, read_status
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR
 from quiesce.participants.histories.archive import FOLDER
@@ -140,7 +140,7 @@ class Folder:
         """Return the masked start of a text, on one line."""
         return _cut(" ".join(self.masker.text(text[:MASKED_CHARS]).split()))
 
-    def steps_of_repeats(self, restart: Restart) -> dict[str, int]:
+    def steps_of_repeats(self, restart: RestartAccount) -> dict[str, int]:
         """Count a restart's repeated calls by the step or evaluation that has returned them."""
         repeated = {rollout.id: rollout.calls_repeated for rollout in restart.rollouts}
         counts = Counter[str]()

@@ -8,7 +8,7 @@ from collections import Counter
 from pathlib import Path
 from types import TracebackType
 
-from quiesce.monitoring.restarts import Restart
+from quiesce.monitoring.restarts import RestartAccount
 from quiesce.participants.gym.protocol.log_keys import SlowReason
 from quiesce.util.logs import logger, plain
 
@@ -35,7 +35,7 @@ def describe_slow(slow: Counter[SlowReason], option: str) -> str:
     return text
 
 
-def report_restart(root: Path, restart: Restart, slow: Counter[SlowReason]) -> None:
+def report_restart(root: Path, restart: RestartAccount, slow: Counter[SlowReason]) -> None:
     """Log what a restore has brought back. It is printed if the trainer has not set up logging."""
     line = f"Continuing {root} after step {restart.step}, with {restart.describe()}"
     line += describe_slow(slow, 'agent_options={"fast_restore": True}')

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from quiesce.monitoring.restarts import FILE, Restart, RestoredRollout
+from quiesce.monitoring.restarts import FILE, RestartAccount, RestoredRollout
 from quiesce.participants.controller.ledger import BEGAN_AFTER, LedgerEntry
 from quiesce.participants.controller.restoring import GAVE_UP, OTHER_PROMPTS
 from quiesce.participants.gym.protocol import ends, wire
@@ -47,7 +47,7 @@ class RestartLog:
         self.is_restart = False
         self._records: dict[str, RestoredRollout] = {}
         self._restored: dict[str, LedgerEntry] = {}  # of the records that are not final yet
-        self._restart: Restart | None = None
+        self._restart: RestartAccount | None = None
         self._file: LineFile | None = None
         self._writing: asyncio.Task[None] | None = None
         self._has_news = False
@@ -80,9 +80,11 @@ class RestartLog:
             self._records.pop(name, None)
             self._restored.pop(name, None)
 
-    async def publish(self, incarnation: int, step: int | None) -> Restart:
+    async def publish(self, incarnation: int, step: int | None) -> RestartAccount:
         """Store and return the account. A restart that has found no rollout is not stored."""
-        self._restart = Restart(incarnation, round(time.time(), 3), step, [*self._records.values()])
+        self._restart = RestartAccount(
+            incarnation, round(time.time(), 3), step, [*self._records.values()]
+        )
         if self._records and self._file is not None:
             with contextlib.suppress(OSError):  # Writing the line reports it.
                 await to_daemon(self._file.open_after_last_line)
@@ -137,7 +139,7 @@ class RestartLog:
         if self._restart is not None:
             self._append(replace(self._restart, rollouts=[new]))
 
-    def _append(self, restart: Restart) -> None:
+    def _append(self, restart: RestartAccount) -> None:
         if self._file is not None:
             self._file.append(restart.line())
             self._has_news = True
