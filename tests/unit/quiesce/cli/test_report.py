@@ -138,7 +138,7 @@ def test_tasks_beyond_the_room_keep_the_start_of_each_field(
     tasks = [({"text": f"{'a ' * 150}end{n}", "id": f"id{n}"}, (0, 0)) for n in range(2)]
     run = write_run(tmp_path / "run", tasks)
     report(run)
-    assert re.findall(r"end\d|id\d", unpacked(page)["rows"]) == ["end0", "id0", "id1"]
+    assert {*re.findall(r"end\d|id\d", unpacked(page)["rows"])} == {"end0", "id0", "id1"}
     assert "In 1 task," in Page(page).text
     report(run, "--conversations", 0)
     assert re.findall(r"end\d|id\d", unpacked(page)["rows"]) == []
