@@ -264,7 +264,7 @@ class BatchRun:
         if self._saved_files is not None and await to_daemon(self._saved_files.install):
             self._check_folder()
         self._announce_long_read()
-        await self._continue_experiment(collector.rl)
+        experiment = await self._checked_experiment(collector.rl)
         results = await to_daemon(
             lambda: ResultsFile(self.folder, self.summary, retry_failed=self._retry_failed)
         )
@@ -281,6 +281,7 @@ class BatchRun:
                 left = (scan.total or 0) + extra - self.summary.tasks
                 self._capacity.check(left * self._settings.samples)
             await collector.prepare(results)
+            await experiment.adopt(collector.rl)
             await self._report_start(collector.rl)
             with self._write_summary_on_exit(collector):
                 async with self._retention.running(collector.rl.archive):
@@ -362,7 +363,7 @@ class BatchRun:
                 f"cannot change. Pass --samples {earlier.samples}, or use another --out."
             )
 
-    async def _continue_experiment(self, rl: JobController) -> None:
+    async def _checked_experiment(self, rl: JobController) -> Experiment:
         """Raise JobError if new results would not measure the same as those in the folder."""
         settings = self._settings
         retries = self._retry_failed
@@ -378,7 +379,7 @@ class BatchRun:
         )
         await check_results(experiment, rl, retries=retries)
         settings.write(self.folder)
-        await experiment.adopt(rl)
+        return experiment
 
     def _count_begun_by_others(self, finished: Collection[int], begun: Collection[int]) -> int:
         """Return how many unfinished tasks this run plays although they are not chosen."""

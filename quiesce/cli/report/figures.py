@@ -359,7 +359,8 @@ def _score_lines(name: str, score: Score) -> Iterator[str]:
 
 def _notices(folder: Folder) -> Iterator[str]:
     for column, counts in folder.measured.items():
-        if len(counts.keys() - {""}) > 1:
+        # A run continues with other code only if that gives the same results.
+        if len(counts.keys() - {""}) > 1 and column != "agent_digest":
             yield f"The score mixes rollouts that differ in {MEASURED[column].lower()}."
     yield from folder.notices
     results = (one.result for task in folder.all_tasks() for one in task.rollouts)
