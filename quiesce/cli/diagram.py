@@ -10,12 +10,13 @@ from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE
 from quiesce.fsm.tables.job import JOB, JOB_STEP
 from quiesce.fsm.tables.ledger import LEDGER
+from quiesce.fsm.tables.model_server import MODEL_SERVER
 from quiesce.fsm.tables.sandbox import SANDBOX
 from quiesce.fsm.tables.table import StateTable
 from quiesce.query.locations import OK
 
 TABLES: dict[str, StateTable] = {
-    table.name: table for table in (*EVERY_TABLE, JOB, JOB_STEP, LEDGER, SANDBOX)
+    table.name: table for table in (*EVERY_TABLE, JOB, JOB_STEP, LEDGER, MODEL_SERVER, SANDBOX)
 }
 
 

@@ -203,8 +203,8 @@ def test_the_list_reaches_another_machine_through_the_bucket(tmp_path, model, mo
         bucket = "--bucket", (tmp_path / "bucket").as_uri()
         agent = "--agent", "agent:run"
         code, out, err = folder.run(*bucket, agent=agent, env={"MODEL": model.url})
-        assert code == 0, err
-        return folder.results()[0]["reward"], "--rescore" in out
+        assert code == ("--rescore" in err), out + err
+        return folder.results()[0]["reward"], "--rescore" in err
 
     assert run(1) == run(1) == (1, False)
     assert run(10) == (1, True)
