@@ -101,6 +101,8 @@ async def check_results(experiment: Experiment, rl: JobController, *, retries: b
     stale = [row.id for row in rows.values() if not is_same_code(row.agent_digest, digest)]
     if stale and experiment.is_program:
         difference = "its command, its check or one of their scripts is another one"
+    elif stale and histories.keys().isdisjoint(stale):
+        difference = "its code is another one, and the folder lacks the conversations to try it on"
     else:
         difference = await experiment.difference_in(_each(groups))
     if stale and not difference:

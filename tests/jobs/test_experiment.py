@@ -80,6 +80,8 @@ options |= {"tasks": tasks} if way == "stream" else {}
 with quiesce.BlockingJob("job", agent=run, model=os.environ["MODEL"], **options) as job:
     if way == "stream":
         groups = next(job.stream(len(tasks), keep=lambda group: True))
+    elif way == "evaluate":
+        groups = job.evaluate(tasks)
     else:
         groups = job.play(1, tasks)
     print(json.dumps({it[0].task["name"]: it[-1].row.get("reward") for it in groups}))
@@ -174,6 +176,20 @@ def test_a_group_that_was_half_finished_gets_one_reward(tmp_path, model):
         "member": 10 * number("member")
     }
     assert model.calls["member", 0] == 2
+
+
+def test_a_saved_evaluation_gets_the_new_agent_too(tmp_path, model):
+    names = ["key", "keyed prompt", "slow"]
+    model.holds = lambda prompt, turn: prompt == "more"
+    with start(tmp_path, model, 1, names, "evaluate") as process:
+        wait_until(lambda: model.held and len(list(read_if_any(tmp_path / "job/rollouts"))) == 2)
+        process.terminate()
+        finish(process)
+    model.release()
+    (tmp_path / "key.txt").write_text("2")
+    rewards, _ = train(tmp_path, model, 1, names, "evaluate")
+    assert list(rewards.values()) == [2 * number("key"), number("key 2"), number("slow")]
+    assert model.calls["key", 0] == model.calls["first", 0] == model.calls["slow", 0] == 1
 
 
 def read_if_any(folder):

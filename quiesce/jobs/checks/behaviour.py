@@ -56,7 +56,7 @@ async def find_difference(
                     list(filter(is_checkable, group)), first, second
                 ):
                     return difference
-    except JobError as error:  # On a cluster, the trainer's machine may lack a library.
+    except (JobError, Refused) as error:  # On a cluster, the trainer's machine may lack a library.
         log.warning("Could not check whether the agent's behaviour has changed. %s", error)
     return ""
 

@@ -7,6 +7,7 @@ unfinished ones that have results of the earlier code, start over with their log
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -16,6 +17,8 @@ from typing import TYPE_CHECKING, Literal
 
 from attrs import frozen
 
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching.servers import ServerSpec
 from quiesce.jobs.playing.controllers import JobController
 from quiesce.jobs.playing.finished_journals import result_digest_of
@@ -117,7 +120,13 @@ class Experiment:
 
         specs = self.rescoring_specs()
         scratch = scratch_servers(self.folder, specs, MemoryDataPlane(), rescores=True)
-        async with scratch as servers, asyncio.TaskGroup() as workers:
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                servers = await stack.enter_async_context(scratch)
+            except (JobError, Refused) as error:  # A cluster's head may lack a library.
+                log.warning("Could not start the servers for a rescoring. %s", error)
+                return
+            workers = await stack.enter_async_context(asyncio.TaskGroup())
             replayer = Replayer(
                 servers.gym,
                 rl.settings.trained,
