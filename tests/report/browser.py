@@ -110,6 +110,11 @@ class Browser:
         frames = "[...document.querySelectorAll('iframe')]"
         return self.evaluate(f"{frames}.map(one => one.contentDocument.title)")
 
+    def wait_until_closed(self):
+        """Wait for the step back in the history too, which would cancel the next navigation."""
+        self.wait_for("!document.querySelector('dialog[open], iframe')")
+        self.wait_for("!location.hash.includes('open')")
+
     @contextlib.contextmanager
     def conversation(self):
         """Open the first conversation in the table, and evaluate in its frame meanwhile."""

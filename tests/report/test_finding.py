@@ -60,7 +60,7 @@ def test_a_task_that_differs_opens_with_both_conversations(browser, compared):
     assert ("1234th" in task, numbers) == (True, ["1", "0.5", "\N{MINUS SIGN}0.5"])
     assert browser.show_conversations(".differing button") == ["p1234_g0", "p1234_g1"]
     browser.click("#close")
-    browser.wait_for("!location.hash.includes('open')")
+    browser.wait_until_closed()
     browser.click("[data-filters=differs]")
     assert ids(browser) == ["p1234_g0", "p1234_g1"] * 2
     assert browser.alarms() == []
@@ -117,12 +117,12 @@ def test_escape_and_back_close_a_conversation_and_a_reload_keeps_the_search(brow
         browser.click_at(700, 500)
         assert browser.evaluate("document.activeElement.tagName") == "IFRAME"
         close()
-        browser.wait_for(f"!{IS_OPEN} && !location.hash.includes('open')")
+        browser.wait_until_closed()
     browser.show_conversations()
     browser.reload()
     browser.wait_for(IS_OPEN)
     browser.press("Escape", 27)
-    browser.wait_for(f"!{IS_OPEN}")
+    browser.wait_until_closed()
     assert browser.evaluate("document.getElementById('search').value") == "q-1234-x"
     assert ids(browser) == ["p1234_g1"]
     assert browser.alarms() == []

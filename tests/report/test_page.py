@@ -186,7 +186,7 @@ def test_a_conversation_opens_with_its_style_and_links(browser, run):
         browser.click("nav a:last-child")
         browser.wait_for("document.scrollingElement.scrollTop > 0")
     browser.click("#close")
-    browser.wait_for("!document.querySelector('iframe')")
+    browser.wait_until_closed()
     assert browser.alarms() == []
 
 
