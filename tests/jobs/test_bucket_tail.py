@@ -119,9 +119,9 @@ def test_a_run_notices_a_change_of_code_that_it_has_loaded_since_its_snapshot(mo
         kill(process, model)
     shutil.rmtree(folder.out)
     (tmp_path / "grader.py").write_text("REWARD = 10\n")
-    _, out, _ = folder.run(*flags, agent=("--agent", "agent:run"))
-    assert [one["reward"] for one in folder.results()] == [1, 10]
-    assert "--rescore" in out
+    code, _, err = folder.run(*flags, agent=("--agent", "agent:run"))
+    assert (code, [one["reward"] for one in folder.results()]) == (1, [1])
+    assert "--rescore" in err
 
 
 async def play_attached(bucket, staging, *urls):
