@@ -289,6 +289,7 @@ class Job:
             is_program=isinstance(agent, CommandAgent),
             concurrency=self._concurrency,
             rescore=rescore,
+            goes_back=if_diverged == "go_back",
         )
         self._base_model = BaseModelCheck(model_urls(model)[0], api_key)
         self._settings = ControllerSettings(

@@ -55,6 +55,7 @@ class Experiment:
         specs: The job's servers.
         rescoring_specs: Returns servers like the job's, which refuse new turns.
         rescore: What the user has asked for, even if nothing seems to have changed.
+        goes_back: Whether the user wants unfinished rollouts to keep the calls that agree.
     """
 
     folder: Path
@@ -64,6 +65,7 @@ class Experiment:
     is_program: bool
     concurrency: int
     rescore: Rescore = False
+    goes_back: bool = False
 
     async def adopt(self, rl: JobController) -> None:
         """Bring the restored rollouts up to date. Call it before any is sent, claimed or logged."""
@@ -216,6 +218,8 @@ class _Update:
             return False
         if self._rl.has_result(entry):
             return True
+        if self._experiment.goes_back and self._experiment.rescore != "rerun_tools":
+            return False
         history = await self._rl.history_of(entry, "journal")
         return history is not None and self._reruns_tools(history)
 
