@@ -38,7 +38,10 @@ _FLAGS = {
     "agent_arguments": "--agent-arg",
 }
 _LIMITS = "max_turns", "timeout_s"
-_REMEDY = "Add --rescore to score them again without calling the model, or use another --out."
+_REMEDY = (
+    "Add --rescore to score them again without calling the model, or use another --out. To have "
+    f"a rollout that cannot be rescored start over, remove its line from {RESULTS_FILE}."
+)
 
 
 async def check_settings(

@@ -156,8 +156,14 @@ def test_every_kind_of_grader_is_run_again_and_the_model_never(tmp_path, model):
 
         listed = json.loads(folder.quiesce("rollouts", "out", "--json")[1])
         assert [one["reward"] for one in listed] == list(rewards(folder).values())
-        assert run()[0] == 0  # It accepts the corrected answer key, and has nothing to play.
+        assert run()[0] == 1  # Some results are still those of the old agent.
         assert calls_to_policy(model) == calls
+        lines = (folder.out / "results.jsonl").read_text().splitlines(keepends=True)
+        kept = [line for line in lines if json.loads(line)["task_index"] < len(EXACT)]
+        (folder.out / "results.jsonl").write_text("".join(kept))
+        code, _, err = run()
+        assert code == 0, err  # It accepts the corrected answer key.
+        assert set(kept) < set((folder.out / "results.jsonl").read_text().splitlines(keepends=True))
 
 
 def test_a_judge_at_another_address_is_asked(tmp_path, model):
