@@ -183,3 +183,17 @@ async def reads_ticks(task):
         await say(name, str(heard))
         state = (await http.get(f"{url}/state", params={"name": name})).json()
     return {"reward": 1.0, "heard": heard, "calls": state["calls"], "ticks": state["ticks"]}
+
+
+def count(folder, pattern):
+    return len(list(folder.rglob(pattern)))
+
+
+@contextlib.asynccontextmanager
+async def playing(job, tasks):
+    play = asyncio.create_task(job.play(1, tasks))
+    try:
+        yield play
+    finally:
+        play.cancel()
+        await asyncio.wait([play])

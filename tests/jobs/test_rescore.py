@@ -161,7 +161,7 @@ def test_every_kind_of_grader_is_run_again_and_the_model_never(tmp_path, model):
         lines = (folder.out / "results.jsonl").read_text().splitlines(keepends=True)
         kept = [line for line in lines if json.loads(line)["task_index"] < len(EXACT)]
         (folder.out / "results.jsonl").write_text("".join(kept))
-        code, _, err = run()
+        code, _, err = run("--limit", str(len(EXACT) + 1))  # The next task would never end.
         assert code == 0, err  # It accepts the corrected answer key.
         assert set(kept) < set((folder.out / "results.jsonl").read_text().splitlines(keepends=True))
 

@@ -12,9 +12,8 @@ import pytest
 from quiesce import Job, SessionDict, Tool
 from tests.jobs.crashing import a_worker, crash
 from tests.jobs.model import served, until
-from tests.jobs.streaming_tools import reads_ticks, ticker
+from tests.jobs.streaming_tools import count, playing, reads_ticks, ticker
 from tests.jobs.support import descendants, python
-from tests.jobs.test_tool_streams import count, playing
 
 LONG = list(range(1, 15))
 # What the tool does, the agent's limits, and what the agent hears.

@@ -11,7 +11,7 @@ from quiesce import Job, Tool
 from tests.jobs.crashing import crash
 from tests.jobs.model import served, until
 from tests.jobs.streaming_agents import CLIENTS, reads_stream
-from tests.jobs.streaming_tools import follower, reads_log, stalling
+from tests.jobs.streaming_tools import count, follower, playing, reads_log, stalling
 
 LONG = "a b c d e f g h i j k l"
 # What the tool sends, the agent's limits, and what the agent hears.
@@ -48,20 +48,6 @@ def tasks_in(folder, **fields):
 
 def heard(groups):
     return [one.result["heard"] for group in groups for one in group]
-
-
-def count(folder, pattern):
-    return len(list(folder.rglob(pattern)))
-
-
-@contextlib.asynccontextmanager
-async def playing(job, tasks):
-    play = asyncio.create_task(job.play(1, tasks))
-    try:
-        yield play
-    finally:
-        play.cancel()
-        await asyncio.wait([play])
 
 
 @pytest.mark.parametrize("is_forwarded", [False, True])

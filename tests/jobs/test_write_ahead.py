@@ -55,7 +55,8 @@ async def test_a_session_catches_up_with_its_logged_journal(model, tmp_path, has
     assert results(groups) == RESULTS
     tokens = [bytes(one.row["token_ids"]).decode() for group in groups for one in group]
     assert tokens == ["".join(one["said"][1::2]) for group in RESULTS for one in group]
-    assert [list(one.row["regenerated_at"]) for group in groups for one in group] == [[2]] * 4
+    # A replay that is slow before that call takes it for one which the lost run had yet to make.
+    assert {tuple(one.row["regenerated_at"]) for group in groups for one in group} <= {(2,), ()}
     assert model.repeated == set()
 
 

@@ -140,7 +140,7 @@ class JobCoordinator(GymCoordinator):
         self, server: str, rollouts: Sequence[wire.Partner], timeout_s: float
     ) -> Mapping[str, str]:
         """Return how these finished rollouts end in a replay that sends nothing. Raises Refused."""
-        message = replays.Replay(tuple(rollouts))
+        message = replays.FinishedGroup(tuple(rollouts))
         target = self._client.servers[server]
         response = await self._client.post(
             target, replays.ROUTE, message, replays.Outcomes, timeout_s

@@ -15,7 +15,7 @@ REQUEST = "request"  # begins the outcome of a replay that makes a call which it
 
 
 @frozen
-class Replay:
+class FinishedGroup:
     """The finished members of one group."""
 
     members: tuple[wire.Partner, ...]

@@ -21,7 +21,7 @@ from quiesce.util.logs import logger
 LOST_LINES = "the restore had to leave out its newest calls, as after a use of shared state"
 _REASONS = {
     GAVE_UP: "its group has started over too often",
-    OTHER_PROMPTS: "the trainer has passed other tasks",
+    OTHER_PROMPTS: "its step has been given other tasks",
     wire.RAN_AGAIN: "its agent sent other requests when it ran again",
     wire.WENT_BACK: "it could only be restored to an earlier turn",
     **{str(cause): text for cause, text in ends.OUTAGES.items()},

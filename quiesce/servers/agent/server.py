@@ -163,7 +163,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._blobs = HeldBlobs()
         self.app.routes[recovery.LOGGED] = Route(recovery.Logged, self._receive_blobs, STATE_BYTES)
         self.app.routes[replays.ROUTE] = Route(
-            replays.Replay, self._check_finished, STATE_BYTES, replays.Outcomes
+            replays.FinishedGroup, self._check_finished, STATE_BYTES, replays.Outcomes
         )
         if settings.log is not None:
             self._journal_log = JournalLog(settings.log)
@@ -588,7 +588,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._router.forget(run.rollout_id)
         await run.unwind()
 
-    async def _check_finished(self, message: replays.Replay) -> replays.Outcomes:
+    async def _check_finished(self, message: replays.FinishedGroup) -> replays.Outcomes:
         """Replay a group's finished rollouts together, and return how they end now."""
         journals = {it.rollout_id: _journal_of(it) for it in message.members}
         runs = []

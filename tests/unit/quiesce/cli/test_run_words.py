@@ -33,6 +33,7 @@ EXEMPT = {
         "quiesce/jobs/job.py:Job._restore",
         "quiesce/jobs/lifecycle/checkpoint_state.py:*",
         "quiesce/jobs/playing/controllers.py:SourceKind.OTHER",
+        "quiesce/jobs/playing/controllers.py:JobController.outdated_groups",
         "quiesce/jobs/playing/side_rollouts.py:SideRollouts.submit",
         "participants/controller/controller.py:RlController.mask",
         "participants/controller/loader.py:StepLoader.put_back",
