@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator
 
@@ -82,7 +83,8 @@ def _may_lose_track(session: Session, kill: Fault, job: Execution) -> bool:
     is_slow = any(it.command["takes_s"] > TOOL_LIMIT_S for it in session.calls)
     if setup.tool == "client" and "limits_tool" in setup.habits and is_slow:
         return True  # The state after a cancelled call is not saved.
-    if not setup.has_attach and _may_fail_after(session, kill):
+    limit_s = TOOL_LIMIT_S if "limits_tool" in setup.habits else math.inf
+    if not setup.has_attach and _may_fail_after(session, kill, limit_s):
         return True
     if _has_given_up_call(session, kill, job):
         return True  # Its agent has ended, so a restore cannot rule out a further call.
@@ -98,10 +100,10 @@ def _has_given_up_call(session: Session, kill: Fault, job: Execution) -> bool:
     )
 
 
-def _may_fail_after(session: Session, kill: Fault) -> bool:
+def _may_fail_after(session: Session, kill: Fault, limit_s: float) -> bool:
     """Return whether a call after the kill has failed, so that the session counts as gone."""
     later = [it.command for it in session.calls if it.ended_s + 0.1 >= kill.began_s]
-    return any(it["status"] >= 400 or it["takes_s"] > it["timeout_s"] for it in later)
+    return any(it["status"] >= 400 or it["takes_s"] > min(it["timeout_s"], limit_s) for it in later)
 
 
 def _is_idle(session: Session, kill: Fault, job: Execution) -> bool:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from quiesce.gym import step
@@ -64,26 +64,31 @@ LANES = st.lists(st.text("abc", max_size=4), min_size=1, max_size=2)
 
 @settings(max_examples=30, deadline=None)
 @given(st.tuples(LANES, LANES, LANES), st.integers(1, 45), st.integers(1, 25), st.booleans())
+@example(lanes=(["a"], ["b", "a"], [""]), first_s=1, then_s=11, own_io=False)
 def test_the_sample_is_what_the_last_run_received(tmp_path_factory, lanes, first_s, then_s, own_io):
     async def agent(http, life):
-        turns = []
         counts = []
 
         async def lane(prompts):
+            turns = []
             for prompt in prompts:
                 turns.append(turn := [prompt])
                 turn.append(await chat(http, prompt))
                 added = await http.post("http://tools/add", json={"n": ord(prompt)})
                 counts.append(added.json()["count"])
                 await asyncio.sleep(0.7)
+            return turns
 
-        await asyncio.gather(*map(lane, lanes[life]))
+        by_lane = await asyncio.gather(*map(lane, lanes[life]))
         assert max(counts, default=0) == sum(map(ord, "".join(lanes[life])))
-        return turns
+        return by_lane
 
     root = tmp_path_factory.mktemp("root")
     played = Crashes(root, agent, first_s, then_s, kind=PROCESS if own_io else None)
-    assert played.reply.result == [[played.prompts[token], token] for token in played.tokens]
+    sample = [[played.prompts[token], token] for token in played.tokens]
+    assert sorted(itertools.chain(*played.reply.result)) == sorted(sample)
+    for turns in played.reply.result:  # Only calls that overlap may change places.
+        assert [turn for turn in sample if turn in turns] == turns
     assert len(set(played.tokens)) == len(played.tokens)
 
 
