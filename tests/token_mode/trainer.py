@@ -33,6 +33,7 @@ def job_in(folder, url, mode, workers):
         agent=partial(chat, url=url),
         model=url,
         group_size=ROLLOUTS,
+        fingerprint="the same, with any number of workers",
         workers=int(workers),
         policy_options={"token_mode": mode},
         config={"snapshot_attempt_interval_s": 3600},  # What survives a kill is in the log.

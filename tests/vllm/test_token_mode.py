@@ -74,9 +74,8 @@ async def in_mid_reply(worker, playing):
 
 
 def has_saved_tokens(root):
-    with contextlib.suppress(FileNotFoundError):  # Old snapshots are being pruned.
-        ledgers = root.glob("snapshot_*/gym/policy/policy/0/*.log")
-        return any(b'"ids.1.0"' in path.read_bytes() for path in ledgers)
+    with contextlib.suppress(FileNotFoundError):  # A save may delete a segment of the log.
+        return any(b'"ids.1.0"' in path.read_bytes() for path in root.glob(".rows/*/*.log"))
     return False
 
 
