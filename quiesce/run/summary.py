@@ -241,12 +241,12 @@ class BatchSummary:
             yield f"not chosen   {self.not_chosen:,} more tasks have results, but are not scored"
         yield from self._score_lines()
         yield from self._provenance_lines()
-        tokens = f"{self.prompt_tokens:,} prompt, {self.generated_tokens:,} generated"
-        has_counts = self.prompt_tokens or self.generated_tokens or not self.turns
-        yield f"tokens       {tokens if has_counts else 'not reported'}, in {self.turns:,} turns"
         yield from restart_lines(self.restarts, "restart      ")
         if redone := describe_redone(costs, self.restarts):
             yield f"redone       {redone}"
+        tokens = f"{self.prompt_tokens:,} prompt, {self.generated_tokens:,} generated"
+        has_counts = self.prompt_tokens or self.generated_tokens or not self.turns
+        yield f"tokens       {tokens if has_counts else 'not reported'}, in {self.turns:,} turns"
         if repeated_effects := self._marks["repeated_effects"]:
             yield (
                 f"repeated     {repeated_effects:,} rollouts may have had an effect twice, "
