@@ -109,6 +109,7 @@ async def main():
     output, sys.stdout = sys.stdout, sys.stderr  # Ray prints the logs of its workers.
     options = {
         "folder": "run", "agent": agent, "model": MODEL, "tools": {agents.TOOL: agents.counter},
+        "fingerprint": "the same, with any options",
         "group_size": 2, "cluster": "ray", "policy_options": {"reset_cache": False},
     }  # fmt: skip
     async with quiesce.Job(**options | eval(f"dict({sys.argv[2]})")) as job:

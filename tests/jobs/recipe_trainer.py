@@ -66,7 +66,7 @@ async def main():
     generator = (task_of(epoch, n) for epoch in range(EPOCHS) for n in range(TASKS))
     source = {"tasks": curriculum, "epochs": EPOCHS} if KIND == "sampler" else {"tasks": generator}
     options = {"group_size": 2, "policy_options": {"reset_cache": False}, **source}
-    async with quiesce.Job("job", agent=agent, model=URL, **options) as job:
+    async with quiesce.Job("job", agent=agent, model=URL, fingerprint=KIND, **options) as job:
         async with job.new_weights():
             pass
         async for groups in job.stream(2, keep=lambda group: group[0].reward != group[1].reward):

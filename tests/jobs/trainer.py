@@ -15,7 +15,7 @@ STEPS = 4
 URL, KIND, DIES_AT = [*sys.argv[1:], ""][:3]
 CHECKPOINT = Path("weights.json")
 weights = json.loads(CHECKPOINT.read_text()) if CHECKPOINT.exists() else []
-ARGUMENTS = options(URL, step=len(weights))
+ARGUMENTS = options(URL, step=len(weights), fingerprint=KIND)  # Only one start gets DIES_AT.
 if os.environ.get("WRITES_AHEAD"):
     ARGUMENTS |= WRITING_AHEAD
 if KIND == "stream":
