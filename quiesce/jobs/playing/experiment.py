@@ -242,8 +242,9 @@ class _Update:
         new = rescored_history(old, reply)
         digest = result_digest_of(new)
         # Even with the same result, the next start must not get the old calls and their results.
-        is_new = digest != result_digest_of(old) or _calls(new) != _calls(old)
-        if is_new := is_new or self._reruns_tools(old):
+        differs = digest != result_digest_of(old) or _calls(new) != _calls(old)
+        is_new = differs or self._reruns_tools(old)
+        if is_new:
             await rl.archive.keep(new, rl.incarnation)
         columns = {name: row[name] for name in _RESULT_COLUMNS if name in row}
         async with rl.mutation("finish"):  # Otherwise the next save would find nothing new.
