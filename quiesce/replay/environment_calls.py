@@ -54,6 +54,7 @@ NOT_SEEN = (
     "the rollout has not called a constructor that `checkpointed` knows. Create the object inside "
     "the agent. If it is of a dataclass that inherits the declaration, declare that class too"
 )
+NO_KEY = "a crash may have interrupted a call that has no key"
 _CONSTRUCTING: set[int] = set()
 
 
@@ -189,6 +190,7 @@ class EnvironmentCall(StepCall):
         is_repeatable = environment.has_hooks and not environment.attaches
         super().__init__(environment.name, run, is_repeatable=is_repeatable)
         self.environment = environment
+        self._method = method.name
         self.closes = method.name == environment.options.close
         self._needs_result = method.name in environment.options.methods
         self._bound = bound
@@ -211,6 +213,10 @@ class EnvironmentCall(StepCall):
             if other.environment is environment:
                 other.overlaps_own = self.overlaps_own = True
         run.environments.open_calls.add(self)
+
+    @property
+    def _function(self) -> str:
+        return f"{self.name}.{self._method}"
 
     def close(self) -> None:
         self.run.environments.open_calls.discard(self)
@@ -292,7 +298,7 @@ class EnvironmentCall(StepCall):
         """Return why the surviving session may not be where the journal has left it, or ""."""
         run, environment = self.run, self.environment
         if self._is_unsafe:
-            return "a crash may have interrupted a call that has no key"
+            return NO_KEY
         if environment.phase == "ready" or not run.transport.calls.is_rerun:
             return ""
         finished = sum(not e.unused and e.outcome is not None for e in environment.saved_calls)
@@ -351,6 +357,7 @@ class EnvironmentCall(StepCall):
         environment, ending = self.environment, self.own
         if ending is None or self._is_cancelled:
             return step_values.UNSAVED
+        self._require_key()
         if not (environment.attaches or self.is_repeatable):
             self._check_session(has_failed=ending.error is not None)
         began_s = monotonic()
@@ -407,8 +414,15 @@ class EnvironmentCall(StepCall):
     def note_effect(self, what: str) -> None:
         """Note a process or a connection, where the object may have state that its pickle lacks."""
         environment = self.environment
+        if self.is_executing:
+            self._require_key()
         if not environment.state.is_declared_complete:
             environment.stop_saving(f"it {what}")
+
+    def _require_key(self) -> None:
+        """Run again if this repeat has not asked for a key, so the lost call may have applied."""
+        if self._owes_key and self.environment.attaches and not self.run.over:
+            self.environment.run_again(NO_KEY)
 
     def note_recorded_call(self) -> None:
         """Note a call to a server of the job, which a replay that skips this one would lack."""

@@ -6,7 +6,8 @@ up only if its journal has all their outcomes. A missing file proves nothing, so
 
 A step that asks for its key adds a line with that key and a digest of its inputs. The next run may
 then repeat it, but must do so before any other step. Calls to an attached tool are noted in
-the same way.
+the same way. A step that is expected to ask begins with such a line, whose key is empty. If no
+other follows, the step has not got its key, and may be repeated provided that it asks first.
 
 A copy of that file lacks what the run did later. No program can copy a file's change time, and
 renaming a folder or mounting it elsewhere leaves that time alone. So a second file gets a *stamp*
@@ -33,7 +34,7 @@ FOLDER = ".steps"
 MAX_AGE_S = 7 * 24 * 3600  # for the file of a killed rollout that no job has continued
 MAX_BYTES = 1 << 20
 MAX_STAMPS_BYTES = 16 << 20
-_KEY_LINE = re.compile(rb"(\d+):([0-9a-f]{32}):([0-9a-f]{16}|)")
+_KEY_LINE = re.compile(rb"(\d+):([0-9a-f]{32}|):([0-9a-f]{16}|)")
 
 
 class StepMarks:
@@ -79,9 +80,12 @@ class StepMarks:
     def has_marks(self) -> bool:
         return self._exists
 
-    def take_key(self, number: int, inputs: str) -> str:
-        """Return the key of the interrupted step that this one repeats, or ""."""
-        return self._keys.pop((number, inputs), "")
+    def take_key(self, number: int, inputs: str) -> str | None:
+        """Return the key of the interrupted step that this one repeats, or None if there is none.
+
+        The key is empty if that step had yet to ask for it.
+        """
+        return self._keys.pop((number, inputs), None)
 
     def add(self, number: int) -> None:
         """Durably note that a step begins. This blocks."""

@@ -68,6 +68,7 @@ CHANGES_ADVICE = (
     "return the new values from the step, or use `checkpointed`. Keep counters, caches and large "
     "data in globals."
 )
+_KEYED_FUNCTIONS: set[str] = set()  # those that have asked for a key in this process
 
 
 class StepFailed(Exception):
@@ -245,6 +246,7 @@ class StepCall:
     _number: int = 0
     _key: str = field(default="", repr=False)
     _is_unsafe: bool = False  # whether the lost run may have left a server in an unknown state
+    _owes_key: bool = False  # whether it repeats a call that a crash kept from asking for its key
     _is_marked: bool = False
     _shared_flags: mmap.mmap | None = None  # with its process: has it used a connection?
     random: Randomness | None = field(init=False)
@@ -369,8 +371,10 @@ class StepCall:
         STEP_CALL.set(self)
         self._number = STEP_NUMBER.get()
         if (marks := self.run.step_marks) is not None:
-            self._key = marks.take_key(self._number, self._name_and_inputs)
-            self._is_unsafe = not self._key and marks.forbids_new_step
+            key = marks.take_key(self._number, self._name_and_inputs)
+            self._key = key or ""
+            self._owes_key = key == ""
+            self._is_unsafe = key is None and marks.forbids_new_step
         return not self.is_repeatable and bool(self.run.has_noted(STEP_CONNECTION))
 
     @property
@@ -378,8 +382,14 @@ class StepCall:
         text = f"{self.name} {self.identity}"
         return self.identity and hashlib.sha256(text.encode()).hexdigest()[:16]
 
+    @property
+    def _function(self) -> str:
+        return self.name
+
     def key(self) -> str:
         """Return the call's key, and note on disk that a restore may repeat it with that."""
+        _KEYED_FUNCTIONS.add(self._function)
+        self._owes_key = False
         if not self._key:
             self._key = Context().run(os.urandom, 16).hex()
             if (marks := self.run.step_marks) is not None and os.getpid() == self.run.pid:
@@ -387,9 +397,13 @@ class StepCall:
         return self._key
 
     def _mark(self) -> None:
-        if self.run.step_marks is not None and not self._is_marked:
-            self._is_marked = True
-            self.run.step_marks.add(self._number)
+        if (marks := self.run.step_marks) is None or self._is_marked:
+            return
+        self._is_marked = True
+        if self._function in _KEYED_FUNCTIONS and not self._key:
+            marks.add_key(self._number, "", self._name_and_inputs)
+        else:
+            marks.add(self._number)
 
     def note_connection(self, what: str) -> None:
         """Prepare for the function's first use of a connection, or unwind it if that is unsafe."""
@@ -399,7 +413,8 @@ class StepCall:
         marks = run.step_marks
         # The error of a session that has expired can look like any other result.
         may_have_expired = run.has_unchecked_session and run.has_skipped_step and not self._key
-        is_unsafe = may_have_expired or (self._is_unsafe and not self.is_repeatable)
+        may_apply_twice = (self._is_unsafe or self._owes_key) and not self.is_repeatable
+        is_unsafe = may_have_expired or may_apply_twice
         if self._shared_flags is not None and os.getpid() != run.pid:
             self._shared_flags[0] = self.has_connected = True
             if is_unsafe:
