@@ -66,6 +66,14 @@ class ServiceHealth:
                     self.failed_until_s = now_s()
             return 200 if self.worked_at_s > since_s else self.failed_status
 
+    async def answers_call_in_flight(self) -> bool:
+        """Return whether a call that is in flight succeeds within the time that the last took."""
+        since_s = now_s()
+        give_up_s = since_s + self.latency_s
+        while self.answered_at_s < since_s and self._begun > self._ended and now_s() < give_up_s:  # noqa: ASYNC110
+            await asyncio.sleep(TRIAL_POLL_S)
+        return self.answered_at_s >= since_s and not self.is_failing
+
     async def has_answered_agent(self) -> bool:
         """Return whether an agent's request has succeeded, or one that is in flight does."""
         give_up_s = now_s() + MAX_TRIAL_WAIT_S

@@ -357,6 +357,11 @@ class JudgedCall:
 
     async def _judge_cancellation(self, limit_s: float) -> str:
         error = self.tries.error = CallError(CANCELLED, 504, "", blame.UNKNOWN)
+        # A model's probe costs tokens, and another call's reply shows as well that it works.
+        may_spare_probe = self.call.kind != "tool" and not self._status_beside(error)
+        if may_spare_probe and await self._service.answers_call_in_flight():
+            self._conclude(SERVER_ERROR, 504)
+            return ""
         verdict = await self._verdict_on_failure(error, limit_s)
         self._conclude(verdict, 504)
         return verdict if self.tries.was_down else ""

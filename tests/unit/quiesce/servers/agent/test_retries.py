@@ -277,6 +277,25 @@ def test_a_cancelled_call_is_scored_unless_its_server_is_frozen(tmp_path, url, c
     assert (prompts.count("a"), prompts.count("b")) == (1, 1 if cause == "the sample" else 2)
 
 
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_reply_to_another_call_takes_the_place_of_a_probe(tmp_path, is_frozen):
+    async def loop(_, http):
+        await send(http, f"http://policy{CHAT}", "a")
+        other = asyncio.create_task(send(http, f"http://policy{CHAT}", "b"))
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(send(http, f"http://policy{CHAT}", "c"), 2)
+        await other
+
+    thaws_s = []
+
+    async def answer(prompt):
+        thaws_s.extend([now_s() + 100 * is_frozen] * (prompt == "b"))
+        await asyncio.sleep(max(3, thaws_s[0] - now_s() if thaws_s else 0))
+
+    _, prompts = play_loop(tmp_path, loop, answer, "stateless")
+    assert (PROBE in prompts, prompts.count("c")) == (is_frozen, 1 + is_frozen)
+
+
 def test_a_rollout_goes_back_to_a_tools_outage_although_it_has_moved_on(tmp_path):
     async def loop(_, http):
         statuses = []
