@@ -5,4 +5,3 @@ FIRST_SCOUT_S = 15.0  # until a rollout tries a failing server with another requ
 NEXT_SCOUT_S = 120.0
 RETRY_PAUSE_S = 8.0
 GOING_BACK_S = 5.0  # until a rollout that an outage has spoilt goes back
-LONG_HOLD_S = 1.0  # A shorter pause leaves no call's duration in doubt.

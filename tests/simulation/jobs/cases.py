@@ -128,12 +128,6 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
         return self.has_keys and (is_limited or self.flaw == "tool_timeout")
 
     @property
-    def has_slow_stateless_calls(self) -> bool:
-        """Whether bad samples make a stateless tool, or a declared judge, exceed a time limit."""
-        is_for_tool = self.flaw == "tool_timeout" and self.tool == "stateless"
-        return is_for_tool or (self.flaw == "judge_timeout" and self.judge == "declared")
-
-    @property
     def groups_per_step(self) -> int:
         # Eight tasks that fail alike look like a bug in the agent.
         return 8 if self.starts_weak else 2

@@ -53,15 +53,6 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
     may_miss_limit |= case.setup.may_repeat_slow_command
     # The time limits of a live stream leave out an update, even if the model works on.
     may_miss_limit |= "streams" in case.setup.habits and case.setup.flaw == "model_timeout"
-    # A stateless call at a URL may have waited for a sibling that an update has held. Its time is
-    # then not known, and neither is that of its logged answer after a kill.
-    may_miss_limit |= case.setup.has_slow_stateless_calls and (
-        any(event.kind in faults.KILLS for event in case.events)
-        or any(
-            end_s - start_s + PUSH_S >= allowances.LONG_HOLD_S
-            for start_s, end_s in job.record.updates_s
-        )
-    )
     for count, sample in enumerate(received, 1):
         right = expected
         if sample.result != latest[sample.name].result:  # A crash has undone it.
