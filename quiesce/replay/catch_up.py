@@ -163,6 +163,8 @@ def skippable_in_rerun_s(record: Record) -> float:
     """Return the same for a rerun, which skips only the time of its saved outcomes."""
     open_calls = (e for e in record.entries if not (e.outcome or e.abandoned))
     until_ms = min((e.times_ms[0] for e in open_calls), default=math.inf)
+    if own_calls := record.entries[record.ids.since :]:  # The last rerun may not have caught up.
+        until_ms = min(until_ms, max(e.times_ms[-1] for e in own_calls))
     spans = (e.times_ms for e in record.entries if e.outcome and not e.abandoned)
     skippable_ms = reached_ms = 0.0
     for span_ms in sorted(spans):

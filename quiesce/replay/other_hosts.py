@@ -18,6 +18,7 @@ import httpx
 from attrs import evolve
 
 from quiesce.models.apis.sse import is_stream
+from quiesce.participants.gym.protocol.model_routes import is_model_path
 from quiesce.replay.context import submit_to_loop
 from quiesce.replay.patches.replacing import report_unknown_address
 from quiesce.replay.scheduler import Scheduler
@@ -31,11 +32,6 @@ from quiesce.util.reply import Reply, reply_headers
 log = logger("quiesce.gym.agent")
 
 SENDER = "quiesce_sender"  # the extension of an httpx request that holds its `Sender`
-_MODEL_ROUTE = re.compile(
-    r"(/(chat|v1|deployments/[^/]+)/completions|/(v1|deployments/[^/]+)/embeddings"
-    r"|:(generateContent|streamGenerateContent|embedContent|batchEmbedContents)"
-    r"|/anthropic/models/[^/]+:(rawPredict|streamRawPredict))/?$"
-)
 # Apps with state have these routes too, so the request must also name a model.
 _AMBIGUOUS_ROUTE = re.compile(
     r"/(completions|embeddings|responses|v1/messages(/count_tokens)?|api/(chat|generate|embed))/?$"
@@ -63,12 +59,7 @@ class Sender(Protocol):
 
 def is_model_route(url: httpx.URL) -> bool:
     """Return whether the URL is a route of the OpenAI, Anthropic, Gemini or Ollama API."""
-    return bool(_MODEL_ROUTE.search(url.path) or _AMBIGUOUS_ROUTE.search(url.path))
-
-
-def is_model_path(path: str) -> bool:
-    """Return whether only models have this route."""
-    return bool(_MODEL_ROUTE.search(path))
+    return is_model_path(url.path) or bool(_AMBIGUOUS_ROUTE.search(url.path))
 
 
 def is_model_call(path: str, body: bytes) -> bool:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 from attrs import evolve
 
 from quiesce.fsm.tables.run import AT_REST, CATCH_UP
+from quiesce.participants.gym.protocol.model_routes import is_model_path
 from quiesce.replay.catch_up import CatchUpClock
 from quiesce.replay.clock_and_random import Randomness
 from quiesce.replay.collector import GC_SCHEDULER
@@ -104,6 +105,7 @@ class Scheduler(RunState):
     shares_data = False  # whether more than a permit has passed between them
     has_skipped_step = False  # whether it has taken the outcome of a user's step from its journal
     has_attached_tool = False  # whether it has called a tool whose session outlives a crash
+    repeats_ids = True  # whether an earlier run of its journal has drawn the same ids
     # After a crash, this replaces it with a rerun. The flag says whether that executes its steps.
     on_rerun: Callable[[str, bool], object] | None = None
     # Called in any thread when a sleep or a time limit ends, with whether it is a limit.
@@ -212,7 +214,7 @@ class Scheduler(RunState):
         """Keep an action from reaching what the lost run has made since its last save."""
         if action.kind == CONNECTION and self.has_skipped_step:
             self.run_again(action, with_steps=True)
-        if not self._id_salt:
+        if self.repeats_ids:
             if any(sources.ids for sources in list(self._random.values())):
                 self.run_again(action, with_steps=False)
             self.renew_ids(Context().run(new_seed))
@@ -311,6 +313,7 @@ class Scheduler(RunState):
     def renew_ids(self, salt: str) -> None:
         """Draw ids from `salt`, and not from the history's seed."""
         self._id_salt = salt
+        self.repeats_ids = False
         for sources in list(self._random.values()):
             self._renew_ids_of(sources)
 
@@ -366,8 +369,9 @@ class Scheduler(RunState):
         record = self.journal.record()
         first_run = min((it.attempt_index for it in record.entries if it.outcome), default=0)
         later = (it for it in record.entries if it.attempt_index > first_run)
-        others = tuple(entry for entry in later if sessions.isdisjoint((entry.server, entry.route)))
-        return has_tool_results(evolve(record, entries=others))
+        others = (entry for entry in later if sessions.isdisjoint((entry.server, entry.route)))
+        tools = tuple(entry for entry in others if not is_model_path(entry.route.partition("?")[0]))
+        return has_tool_results(evolve(record, entries=tools))
 
     @property
     def may_need_what_it_holds(self) -> bool:

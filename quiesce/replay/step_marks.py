@@ -48,6 +48,7 @@ class StepMarks:
     Attributes:
         may_lack_step: Whether the lost run may have begun a step that the journal lacks.
         is_copy: Whether the file was copied, so that another job may still use its sessions.
+        keyless: The steps that this run has begun without a key.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class StepMarks:
         self._exists = self._is_closed = False
         self._keys: dict[tuple[int, str], str] = {}  # of the steps to repeat, by number and inputs
         self.is_copy = False
+        self.keyless: set[int] = set()
         if saved is not None:
             Context().run(self._take_over, saved, skips_steps=skips_steps)
         self.may_lack_step = skips_steps and not self._exists
@@ -89,10 +91,12 @@ class StepMarks:
 
     def add(self, number: int) -> None:
         """Durably note that a step begins. This blocks."""
+        self.keyless.add(number)
         self._add_line(f"{number}")
 
     def add_key(self, number: int, key: str, inputs: str) -> None:
         """Do the same for a step that may be repeated with this key."""
+        self.keyless.discard(number)
         self._add_line(f"{number}:{key}:{inputs}")
 
     def _add_line(self, line: str) -> None:

@@ -400,8 +400,8 @@ class StepCall:
         if (marks := self.run.step_marks) is None or self._is_marked:
             return
         self._is_marked = True
-        if self._function in _KEYED_FUNCTIONS and not self._key:
-            marks.add_key(self._number, "", self._name_and_inputs)
+        if self._key or self._function in _KEYED_FUNCTIONS:
+            marks.add_key(self._number, self._key, self._name_and_inputs)
         else:
             marks.add(self._number)
 

@@ -340,6 +340,16 @@ class Fork(NamedTuple):
     seed: str
 
 
+class Ids(NamedTuple):
+    """The seed from which a rerun has drawn new ids, and how many calls its journal had by then."""
+
+    seed: str = ""
+    since: int = 0
+
+
+FIRST_IDS = Ids()
+
+
 class Resumption(NamedTuple):
     """Records that a run resumed after `turns` turns, with a `kind` such as "restored"."""
 
@@ -383,6 +393,7 @@ class Record(IncrementalHistory[Entry]):
         max_turns: The limit of its newest run, if that had one.
         trained_models: The models whose calls counted towards that limit, if not all did.
         worked_ms: For how long the rollout was not at rest, which a restore cannot skip.
+        ids: Those of its last rerun, if its job has tools whose sessions outlive a crash.
     """
 
     addresses: tuple[Address, ...] = ()
@@ -397,6 +408,7 @@ class Record(IncrementalHistory[Entry]):
     max_turns: int | None = None
     trained_models: tuple[str, ...] = ()
     worked_ms: int = 0
+    ids: Ids = FIRST_IDS
 
     def _fields_since(self, before: Self) -> dict[str, Any] | None:
         fields = super()._fields_since(before)
@@ -423,6 +435,7 @@ class Record(IncrementalHistory[Entry]):
             max_turns=part.max_turns,
             trained_models=part.trained_models,
             worked_ms=part.worked_ms,
+            ids=part.ids,
         )
 
 
@@ -480,6 +493,7 @@ class Journal:
         self.max_turns = record.max_turns
         self.trained_models = record.trained_models
         self.worked_ms = record.worked_ms
+        self.ids = record.ids
         self.delivered = 0  # events delivered to this run so far
         # The number of entries before the first model call in flight, and the turns among them.
         # They are cached so that each turn does not scan all earlier ones.
@@ -872,6 +886,7 @@ class Journal:
             max_turns=self.max_turns,
             trained_models=self.trained_models,
             worked_ms=self.worked_ms,
+            ids=self.ids,
         )
 
     def committed(self) -> list[Entry]:

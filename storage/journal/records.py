@@ -16,6 +16,7 @@ from msgspec.structs import astuple
 from quiesce.storage.journal.credentials import recorded_route
 from quiesce.storage.journal.deltas import Excerpt, PatchedReply, Piece, body_bytes
 from quiesce.storage.journal.journal import (
+    FIRST_IDS,
     Address,
     Beginning,
     Entry,
@@ -23,6 +24,7 @@ from quiesce.storage.journal.journal import (
     Failure,
     Fork,
     Handover,
+    Ids,
     Kind,
     Reads,
     Record,
@@ -67,6 +69,7 @@ def encode_journal(record: Record, *, binary: bool = False) -> dict[str, Any]:
         **({"max_turns": record.max_turns} if record.max_turns else {}),
         **({"trained_models": record.trained_models} if record.trained_models else {}),
         **({"worked_ms": record.worked_ms} if record.worked_ms else {}),
+        **({"ids": tuple(record.ids)} if record.ids.seed else {}),
     }
 
 
@@ -187,6 +190,7 @@ def decode_journal(
             saved.max_turns,
             saved.trained_models,
             saved.worked_ms,
+            saved.ids,
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal is damaged: {problem}") from None
@@ -340,4 +344,5 @@ class _Journal(Struct, gc=False):
     max_turns: int | None = None
     trained_models: tuple[str, ...] = ()
     worked_ms: int = 0
+    ids: Ids = FIRST_IDS
     readings: dict[str, str] = msgspec.field(default_factory=dict)

@@ -23,7 +23,7 @@ from quiesce.storage.journal.journal import (
     ReplayMismatch,
     as_unused,
 )
-from quiesce.storage.journal.unrecorded import CONNECTION
+from quiesce.storage.journal.unrecorded import CONNECTION, side_effect
 from quiesce.util.reply import Reply
 
 # These begin the names of the steps that are calls of checkpointed objects.
@@ -58,6 +58,18 @@ def has_live_calls(record: Record) -> bool:
     return has_connection or any(entry.last_overlap for entry in record.entries)
 
 
+def calls_with_last_ids(record: Record, servers: Container[str]) -> list[Entry]:
+    """Return the calls to these servers that were made since a rerun last drew new ids."""
+    return [entry for entry in record.entries[record.ids.since :] if entry.server in servers]
+
+
+def can_keep_sessions(record: Record, attached: Container[str]) -> bool:
+    """Return whether a rerun may continue in its sessions on these servers, with the same ids."""
+    calls = calls_with_last_ids(record, attached)
+    is_intact = bool(calls) and not any(call.unused for call in calls)
+    return is_intact and not side_effect(record.unrecorded)
+
+
 def has_replayed_step(journal: Journal) -> bool:
     """Return whether a replay has taken a step's outcome from its journal."""
     left = {entry.number for entry in journal.unclaimed()}
@@ -80,12 +92,17 @@ def calls_before_failure(saved: Record, call: Entry) -> tuple[tuple[int, int], .
 
 
 def for_rerun(
-    record: Record, now: Beginning, unsaved_tools: Container[str], *, keeps_steps: bool
+    record: Record,
+    now: Beginning,
+    unsaved_tools: Container[str],
+    *,
+    keeps_steps: bool,
+    kept_sessions: Container[str] = (),
 ) -> Record:
     """Return a journal with the same calls, but without the events and clock reads of their run.
 
-    It begins so long ago that its calls end now. The calls to
-    `unsaved_tools` are made again, and so are those to a session in which calls have overlapped.
+    It begins so long ago that its calls end now. The calls to `unsaved_tools` are made again, and
+    so are those to a session in which calls have overlapped, except for the `kept_sessions`.
     """
     begun = record.beginning
     issued = [event.issued for event in record.events]
@@ -104,7 +121,7 @@ def for_rerun(
         unknown_ms = tuple(times_ms[-1:]) if entry.abandoned else ()
         span_ms = began_ms + (entry.times_ms[1:] or ended_ms.get(entry.number, unknown_ms))
         is_live = entry.server in unsaved_tools or (is_user_step(entry) and not keeps_steps)
-        is_live |= entry.server in overlapped
+        is_live = (is_live or entry.server in overlapped) and entry.server not in kept_sessions
         entries.append(evolve(as_unused(entry) if is_live else entry, times_ms=span_ms))
     took_us = 1000 * max((at_ms for entry in entries for at_ms in entry.times_ms), default=0)
     return evolve(

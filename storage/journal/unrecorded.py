@@ -39,6 +39,8 @@ class Unrecorded(NamedTuple):
 # No saved step or session of such a rollout counts any longer, so it may begin new ones.
 NEW_SESSIONS = Unrecorded(EVENT, "has used its tools or steps during an outage")
 DIVERGED = Unrecorded(EVENT, "did not repeat its saved calls")
+# No journal has this one, which holds only until the call ends.
+KEYLESS_CALL = Unrecorded(EVENT, "has a call without a key in flight to a session that survives")
 
 
 def step_change(step: str, what: str) -> Unrecorded:

@@ -3,9 +3,11 @@
 import asyncio
 import json
 import random
+import subprocess
 import sys
 import uuid
 from collections import Counter
+from functools import partial
 
 import httpx
 from starlette.applications import Starlette
@@ -23,10 +25,16 @@ KINDS = [
     "id keyed in_call",
     "id in_call",
     "id expires",
+    "id in_open",
+    "id keyed in_open",
+    "id keyed in_open expires",
+    "id unclosed",
+    "id commands",
     "number in_call",
     "header",
     "header keyed in_call",
     "header in_call",
+    "header keyed in_open",
     "header expires",
     "header lenient",
     "header lenient expires",
@@ -41,28 +49,38 @@ class Service:
     def __init__(self):
         self.sessions, self.by_key, self.hanging, self.hangs = {}, {}, set(), True
         self.calls = Counter()
+        self.opened = Counter()
         self.app = Starlette(routes=[Route("/{verb}", self._serve, methods=["POST"])])
 
     async def _serve(self, request):
         verb, call = request.path_params["verb"], await request.json()
         kind = call["kind"]
         name = kind, call["id"] or request.headers["x-quiesce-rollout"]
-        if verb == "open" or ("lenient" in kind and verb != "exists"):
+        key = request.headers.get("idempotency-key") or uuid.uuid4().hex
+        if verb == "open" and key in self.by_key:
+            return JSONResponse([])
+        if verb == "open" or ("lenient" in kind and verb not in ("exists", "close")):
+            self.by_key |= {key: None} if verb == "open" else {}
+            self.opened[kind] += name not in self.sessions
             self.sessions.setdefault(name, [])
+            await self._hang_if("in_open" in kind, kind)
         if (held := self.sessions.get(name)) is None:
             return JSONResponse(None, 404)
         if verb == "close":
             del self.sessions[name]
         if verb != "act":
             return JSONResponse(held)
-        if (key := request.headers.get("idempotency-key") or uuid.uuid4().hex) not in self.by_key:
+        if key not in self.by_key:
             held.append(call["action"])
             self.calls[kind] += 1
             self.by_key[key] = uuid.uuid4().hex
-            while self.hangs and "in_call" in kind and len(held) > KILLED_AT:
-                self.hanging.add(kind)
-                await asyncio.sleep(0.01)
+            await self._hang_if("in_call" in kind and len(held) > KILLED_AT, kind)
         return JSONResponse(self.by_key[key], 422 if "refused" in kind else 200)
+
+    async def _hang_if(self, hangs, kind):
+        while self.hangs and hangs:
+            self.hanging.add(kind)
+            await asyncio.sleep(0.01)
 
 
 async def agent(task):
@@ -76,31 +94,39 @@ async def agent(task):
         reply = await client.post(f"{task['tool']}/{verb}", json=session | fields, headers=headers)
         return reply.json()
 
+    reads = range(2 * ("parallel" in kind))
     messages = [{"role": "user", "content": kind}]
     if "late" in kind:
         await client.post(task["model"], json={"messages": [{"role": "user", "content": "plan"}]})
+    if "commands" in kind:
+        await asyncio.to_thread(subprocess.run, "true", check=True)
     await call("open")
     try:
         for _ in range(TURNS):
             reply = await client.post(task["model"], json={"messages": messages})
             messages.append(reply.json()["choices"][0]["message"])
-            seen = await call("act", action=messages[-1]["content"])
+            acting = call("act", action=messages[-1]["content"])
+            seen, *_ = await asyncio.gather(acting, *[call("exists") for _ in reads])
             messages.append({"role": "user", "content": str(seen)})
         return float(await call("read") == [message["content"] for message in messages[1::2]])
     finally:
-        await call("close")
+        if "unclosed" not in kind:
+            await call("close")
 
 
-def attach(request):
+def post_beside(verb, request):
     headers = {"x-quiesce-rollout": request.headers["x-quiesce-rollout"]}
-    url = request.url.join("exists")
-    httpx.post(url, content=request.content, headers=headers).raise_for_status()
+    httpx.post(request.url.join(verb), content=request.content, headers=headers).raise_for_status()
+
+
+attach = partial(post_beside, "exists")
+close = partial(post_beside, "close")
 
 
 def new_job(folder, model, strict, lenient, **options):
     tools = {
-        "strict": quiesce.Tool(url=strict, mode="attach"),
-        "lenient": quiesce.Tool(url=lenient, mode="attach", attach=attach),
+        "strict": quiesce.Tool(url=strict, mode="attach", close=close),
+        "lenient": quiesce.Tool(url=lenient, mode="attach", attach=attach, close=close),
     }
     return quiesce.Job(folder, agent=agent, model=model, tools=tools, on_error="return", **options)
 

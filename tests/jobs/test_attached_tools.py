@@ -1,6 +1,8 @@
 """Rollouts continue in their sessions on a running server, and no call applies twice."""
 
+import asyncio
 import json
+import os
 import signal
 from types import SimpleNamespace
 
@@ -9,13 +11,13 @@ import pytest
 import quiesce
 from tests.jobs import attached_agents as agents
 from tests.jobs.attached_agents import KILLED_AT, KINDS, TURNS
-from tests.jobs.model import Model, served, wait_until
+from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import descendants, finish, python, wait_until_gone
 
 pytestmark = pytest.mark.xdist_group("attached_tools")
 
-SAME_NAME = "number in_call"  # It runs again, and names its session after the same random number.
-RUN_AGAIN = {"id in_call", "header in_call", SAME_NAME, *(k for k in KINDS if "expires" in k)}
+KEYLESS = {"id in_call", "header in_call", "number in_call", "id in_open"}
+RUN_AGAIN = {*KEYLESS, "id commands", *(kind for kind in KINDS if "expires" in kind)}
 
 
 @pytest.fixture(scope="module", params=[signal.SIGKILL, signal.SIGTERM], ids=["kill", "stop"])
@@ -25,7 +27,7 @@ def played(request, tmp_path_factory):
     service = agents.Service()
     with Model().running() as model, served(service.app) as strict, served(service.app) as lenient:
         line = "-c", f"import {agents.__name__} as it; it.main()", model.url, strict, lenient
-        model.holds = lambda kind, turn: turn == KILLED_AT and "in_call" not in kind
+        model.holds = lambda kind, turn: turn == KILLED_AT and " in_" not in kind
         with python(*line, cwd=folder) as process:
             wait_until(lambda: len(model.held) + len(service.hanging) == len(KINDS))
             servers = descendants(process.pid)
@@ -44,19 +46,67 @@ def played(request, tmp_path_factory):
     return SimpleNamespace(rows=json.loads(out), service=service, repeated=repeated, log=err)
 
 
-def test_every_reward_is_right_unless_a_session_is_reused(played):
-    assert {kind for kind, row in played.rows.items() if row["reward"] != 1} == {SAME_NAME}
+def test_every_reward_is_right_and_every_session_is_closed(played):
+    assert {kind: row["reward"] for kind, row in played.rows.items()} == dict.fromkeys(KINDS, 1)
+    assert not played.service.sessions
+    assert "Could not close" not in played.log
 
 
 def test_only_a_session_that_cannot_follow_runs_again(played):
     assert {kind for kind, row in played.rows.items() if row["ran_again"]} == RUN_AGAIN
 
 
-def test_no_other_rollout_repeats_a_call_or_leaves_a_session(played):
+def test_no_other_rollout_repeats_a_call(played):
     exact = set(KINDS) - RUN_AGAIN
     assert {kind: played.service.calls[kind] for kind in exact} == dict.fromkeys(exact, TURNS)
     assert not played.repeated & exact
-    assert not {kind for kind, _ in played.service.sessions} & exact
+    assert {played.service.opened[kind] for kind in exact} == {1}
+
+
+def test_a_rollout_that_has_run_again_keeps_its_new_session_through_further_crashes(tmp_path):
+    kinds = ["id", "id keyed", "header", "id parallel"]
+    service = agents.Service()
+    with Model().running() as model, served(service.app) as url, served(service.app) as unused:
+        line = "-c", f"import {agents.__name__} as it; it.main({kinds})", model.url, url, unused
+        for last in range(TURNS):
+            model.holds = lambda _, turn, last=last: turn == last
+            with python(*line, cwd=tmp_path) as process:
+                wait_until(lambda: len(model.held) == len(kinds))
+                servers = descendants(process.pid)
+                process.kill()
+                wait_until_gone(servers)
+            wait_until(lambda: not model.held)
+            if not last:
+                service.sessions.clear()
+        model.release()
+        with python(*line, cwd=tmp_path) as process:
+            code, out, err = finish(process)
+    assert code == 0, err
+    assert [row["reward"] for row in json.loads(out).values()] == [1] * len(kinds)
+    assert service.opened == dict.fromkeys(kinds, 2)
+    assert service.calls == dict.fromkeys(kinds, TURNS)
+    assert not service.sessions
+
+
+async def test_only_a_call_without_a_key_is_at_risk_when_the_proxy_dies(tmp_path, model):
+    kinds = ["id", "header", "header keyed in_call", "header in_call"]
+    service = agents.Service()
+    model.holds = lambda kind, turn: turn == KILLED_AT and "in_call" not in kind
+    with served(service.app) as strict, served(service.app) as lenient:
+        urls = model.url, strict, lenient
+        async with agents.new_job(tmp_path, *urls) as job:
+            playing = asyncio.create_task(job.play(1, agents.tasks(*urls, kinds)))
+            await until(lambda: len(model.held) + len(service.hanging) == len(kinds))
+            await job.save()
+            assert (job.costs["would_continue"], job.costs["would_run_again"]) == (3, 1)
+            pids = {name: pid for pid, name in descendants(os.getpid()).items()}
+            os.kill(pids["strict/0"], signal.SIGKILL)
+            service.hangs = False
+            model.release()
+            groups = await playing
+    assert [(one.reward, one.ran_again) for [one] in groups] == [(1, False)] * 3 + [(1, True)]
+    assert [service.opened[kind] for kind in kinds] == [1, 1, 1, 2]
+    assert not service.sessions
 
 
 @pytest.mark.parametrize(("kind", "turn"), [("id", 2), ("id late", 0)])
@@ -77,6 +127,7 @@ async def test_a_fork_never_gets_its_parents_session(tmp_path, model, kind, turn
         (quiesce.Tool(agents.Service().app, mode="attach"), "its app ends with the job"),
         (quiesce.Tool(url="http://shop", mode="attach", forkable=True), "cannot be copied"),
         (quiesce.Tool(url="http://shop", attach=agents.attach), 'with mode="attach"'),
+        (quiesce.Tool(url="http://shop", close=agents.close), 'with mode="attach"'),
     ],
 )
 def test_an_invalid_tool_is_refused(tmp_path, tool, problem):

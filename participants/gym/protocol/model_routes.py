@@ -20,6 +20,16 @@ _GENERATES_NOTHING = re.compile(
     r"|conversations|abort|cancel|cache|lora|weights|profile|session|sleep|wake)(?![a-z])"
 )
 _IS_QUERY = re.compile(rf"/({_QUERIES})/?$")
+_MODEL_ROUTE = re.compile(
+    r"(/(chat|v1|deployments/[^/]+)/completions|/(v1|deployments/[^/]+)/embeddings"
+    r"|:(generateContent|streamGenerateContent|embedContent|batchEmbedContents)"
+    r"|/anthropic/models/[^/]+:(rawPredict|streamRawPredict))/?$"
+)
+
+
+def is_model_path(path: str) -> bool:
+    """Return whether only models have this route."""
+    return bool(_MODEL_ROUTE.search(path))
 
 
 def generates(scope: Mapping[str, Any]) -> bool:

@@ -40,7 +40,7 @@ OPEN_CALLS = "x-quiesce-open-calls"
 UNANSWERED = "x-quiesce-unanswered"
 GROUP = "x-quiesce-group"  # with that: the name of the run's group
 REPEATS = "x-quiesce-repeats"  # on a stateless call: the name of a lost run's call that it repeats
-CUT_OFF = "x-quiesce-cut-off"  # on a stateless call: an earlier try may have been answered
+CUT_OFF = "x-quiesce-cut-off"  # on a stateless or attached call: an earlier try may be answered
 # On its response: other members may have been answered with it. The caller records it after a GET
 # of ANSWERS_LOGGED. It is OVERTAKEN if they may have been answered with a lost try instead.
 GROUP_ANSWER = "x-quiesce-group-answer"
@@ -53,7 +53,7 @@ WAS_OVERTAKEN = "/x-quiesce/was-overtaken"
 # On a session's first call: a lost run may have made it, with the same ids.
 REPLAYED = "x-quiesce-replayed"
 RESCORED = "x-quiesce-rescored"  # on a resource call: its session is rebuilt for a new score
-SESSION = "x-quiesce-session"  # on an attached tool's reply: the rollout header that it got
+SESSION = "x-quiesce-session"  # on a call to an attached tool: the rollout header to pass on
 NO_REVISION = "999999999"  # No session is ever at it.
 # A server that does not know the first header refuses the request, because of the others (W23).
 REBUILD_HEADERS = {REBUILD: "yes", REQUEST: "rebuild", EXPECT_REVISION: NO_REVISION}

@@ -38,7 +38,7 @@ from quiesce.sandboxes.backends.private import keep_private
 from quiesce.servers.agent.activity import ActivityRecord, Findings
 from quiesce.servers.http.asgi import App
 from quiesce.servers.policy.options import TokenMode
-from quiesce.servers.runs.options import Attach
+from quiesce.servers.runs.options import SessionHooks
 from quiesce.storage.journal.credentials import add_known_keys
 from quiesce.util.logs import logger
 from quiesce.util.parsing import check_choice
@@ -278,7 +278,11 @@ def server_specs(
         for name, tool in named.items()
         if tool.mode in ("restart_only", "attach") and tool.isolation == "per_session"
     )
-    attached = {name: tool.attach for name, tool in named.items() if tool.mode == "attach"}
+    attached = {
+        name: SessionHooks(tool.attach, tool.close)
+        for name, tool in named.items()
+        if tool.mode == "attach"
+    }
     stateless = frozenset(name for name, tool in named.items() if tool.mode == "stateless")
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
@@ -288,7 +292,6 @@ def server_specs(
             agents_rerun=name in unsaved,
             timeout_s=timeout_s,
             clock=clock,
-            logs_sessions=name not in unsaved or name in attached,
             involves_all=bool(stateless),  # A judge's answer may depend on a whole group.
         )
         builder = dumps(resource, f"the tool {name}", imports_state=True)
@@ -452,7 +455,6 @@ class _Resource:
     agents_rerun: bool
     timeout_s: float | None
     clock: ClockKind
-    logs_sessions: bool
     involves_all: bool
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
@@ -484,7 +486,7 @@ class _Resource:
             marks_app_errors=tool.app is not None,
             middleware=watch,
             involves_all=self.involves_all,
-            log=context.open_log(name) if self.logs_sessions else None,
+            log=None if self.agents_rerun else context.open_log(name),
             **context.common_settings(),
         )
         server: ResourceServerCore = context.create(ResourceServerCore, settings)
@@ -530,7 +532,7 @@ class _Agent:
     options: Mapping[str, Any]
     timeout_s: float | None
     unsaved_tools: frozenset[str]
-    attached_tools: Mapping[str, Attach | None]
+    attached_tools: Mapping[str, SessionHooks]
     needs_tokens: bool
     outside_urls: Sequence[str]
     waits_for_start: bool

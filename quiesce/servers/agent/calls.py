@@ -40,7 +40,7 @@ from quiesce.replay.patches.thread_timers import expire_until
 from quiesce.replay.replaying import PACING_CHECK_S
 from quiesce.replay.run_clock import SHORT_S
 from quiesce.replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
-from quiesce.servers.agent.attached_tools import AttachedSessions
+from quiesce.servers.agent.attached_tools import KEY_HEADER, AttachedSessions
 from quiesce.servers.agent.hidden_progress import HiddenProgress
 from quiesce.servers.agent.rebuilding import (
     CallsOverlapped,
@@ -98,7 +98,7 @@ from quiesce.storage.journal.journal import (
     sessions_in_overlap,
 )
 from quiesce.storage.journal.pieces import CUT, is_partial
-from quiesce.storage.journal.unrecorded import CONNECTION, EVENT, Unrecorded
+from quiesce.storage.journal.unrecorded import CONNECTION, EVENT, Unrecorded, UnrecordedKind
 from quiesce.storage.journal.websocket_calls import PIPELINED
 from quiesce.storage.upgrade.replays import DELAYED
 from quiesce.util.logs import logger
@@ -244,12 +244,11 @@ class OutgoingCalls(CallSender):
         self._locked_at_s: dict[str, float] = {}
         # The numbers of the open calls to each tool whose calls may overlap, oldest first.
         self._parallel: dict[str, list[int]] = {server: [] for server in router.parallel}
-        self._unrestorable = (
-            tuple(sessions_in_overlap(run.journal.record())) if run.plan.journal else ()
-        )
+        overlapped = sessions_in_overlap(run.journal.record()) if run.plan.journal else set()
+        self._unrestorable = tuple(overlapped.difference(router.attached))
         self._rebuilder = SessionRebuilder(run, self._send_with_retries) if run.recovering else None
         self._restored = dict(run.journal.revisions)  # the sessions that may need a rebuild
-        self._attached = AttachedSessions(run, router.attached) if router.attached else None
+        self._attached = AttachedSessions(run, router) if router.attached else None
         self._live = run.scheduler.may_send  # calls are sent once this is set
         if not run.aligned:
             self._live = asyncio.Event()
@@ -278,7 +277,9 @@ class OutgoingCalls(CallSender):
         self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes
     ) -> None:
         """Store a tool request, even a replayed one, as a recovered run may have to resend it."""
-        if entry.revision and entry.revision == self._restored.get(entry.server):
+        if entry.server in self._router.attached:
+            self._run.last_headers[entry.server] = request.headers
+        elif entry.revision and entry.revision == self._restored.get(entry.server):
             self._request_rebuild(entry, outgoing_request(url, request, body))
         if self._rebuilder is not None and entry.call is None:
             self._rebuilder.requests[entry.number] = outgoing = outgoing_request(url, request, body)
@@ -841,7 +842,7 @@ class OutgoingCalls(CallSender):
         numbers.append(entry.number)
         if len(numbers) > 1:
             self._run.journal.note_overlap(numbers)
-            if not self._router.parallel[entry.server]:
+            if not (self._router.parallel[entry.server] or entry.server in self._router.attached):
                 self._note_unrecorded_overlap(entry.server)
         try:
             yield
@@ -865,7 +866,9 @@ class OutgoingCalls(CallSender):
         await self._gate.until_open()
         if effect:
             what = f"calls the tool {entry.server}, which {effect}"
-            self._run.journal.note_unrecorded(Unrecorded(CONNECTION, what))
+            # An attached tool's calls are all in the journal, so later runs can keep their session.
+            kind: UnrecordedKind = EVENT if entry.server in self._router.attached else CONNECTION
+            self._run.journal.note_unrecorded(Unrecorded(kind, what))
         else:
             self._note_unrecorded_overlap(entry.server)
         detail = f"Its calls to {entry.server} need a new session."
@@ -1154,9 +1157,13 @@ class OutgoingCalls(CallSender):
             maybe_applied, kind = maybe_applied or not never_sent, outcome.kind
             # A restarted server would refuse any later call, but cannot tell that it had this one.
             is_first = not self._run.journal.revisions.get(entry.server)
-            if maybe_applied and is_first and entry.server in self._router.unsaved:
+            is_attached = entry.server in self._router.attached
+            must_apply_once = maybe_applied and not (is_attached and KEY_HEADER in request.headers)
+            if must_apply_once and is_first and entry.server in self._router.unsaved:
                 raise await self._run_again_in_new_session(entry, "has lost a response")
-            if maybe_applied and not extra_headers:
+            if must_apply_once and is_attached:
+                request.headers[recovery.CUT_OFF] = "yes"
+            if must_apply_once and not extra_headers:
                 request.extensions[_IS_REPEAT] = self._run.journal.entry(entry.number).last_overlap
             if kind in _OPEN_FAILURES and not extra_headers:  # The transport has its own timeout.
                 self.settle(entry, outcome)

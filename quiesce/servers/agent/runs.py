@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextvars import Context
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import httpx
 from attrs import evolve
@@ -31,13 +32,22 @@ from quiesce.servers.runs.rollout_states import (
 )
 from quiesce.servers.runs.write_ahead import WriteAhead
 from quiesce.storage.journal.credentials import recorded_route
-from quiesce.storage.journal.journal import PIECE, Entry, Event, Journal, Record, ReplayMismatch
+from quiesce.storage.journal.journal import (
+    PIECE,
+    Entry,
+    Event,
+    Ids,
+    Journal,
+    Record,
+    ReplayMismatch,
+)
 from quiesce.storage.journal.pieces import without_lost_pieces
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.saved_calls import (
     ATTACHED_OBJECT,
     PICKLED_OBJECT,
     SavedCalls,
+    can_keep_sessions,
     for_rerun,
     has_live_calls,
     has_replayed_step,
@@ -51,6 +61,9 @@ from quiesce.storage.journal.unrecorded import (
 )
 from quiesce.util import open_files
 from quiesce.util.logs import logger
+
+if TYPE_CHECKING:
+    from quiesce.servers.agent.attached_tools import AttachedSessions
 
 log = logger("quiesce.gym.agent")
 
@@ -75,12 +88,15 @@ class LoopRun(ServerRun):
         may_leave_replay: Whether a replay that differs may continue as a rerun.
         root: Where it marks the steps that use connections, unless it executes none.
         group: The name of its group, if that may have shared the memory of an earlier process.
+        last_headers: By attached tool, those of the last request, which the journal lacks.
+        attached: Its sessions in those tools, until they are closed.
     """
 
     scheduler_class = Scheduler
     is_isolated = False
     may_leave_replay = False
     recover: Callable[[LoopRun, Record], object] | None = None
+    attached: AttachedSessions | None = None
     root: Path | None = None
     judging: tuple[asyncio.Task[str], ...] = ()
 
@@ -95,15 +111,30 @@ class LoopRun(ServerRun):
         write_ahead: WriteAhead | None = None,
         holds: HoldTimes | None = None,
         unsaved_tools: frozenset[str] = frozenset(),
+        attached_tools: Collection[str] = (),
     ) -> None:
         loop = make_run_aware(asyncio.get_running_loop())
         plan = evolve(plan, journal=plan.journal and without_lost_pieces(plan.journal))
         record = plan.journal or Record(loop.beginning())
         salt = ""
+        # The ids of a rerun name its sessions, so only a run with the same can continue in them.
+        self.repeats_ids = plan.way == "replay" or (
+            plan.way == "rerun"
+            and plan.cause in _AFTER_A_CRASH
+            and can_keep_sessions(record, attached_tools)
+        )
         if plan.way != "replay":
             now = loop.beginning()
-            record = for_rerun(record, now, unsaved_tools, keeps_steps=plan.way == "rerun")
-            salt = now.seed
+            salt = record.ids.seed if self.repeats_ids else now.seed
+            if attached_tools and not self.repeats_ids:
+                record = evolve(record, ids=Ids(salt, len(record.entries)))
+            record = for_rerun(
+                record,
+                now,
+                unsaved_tools,
+                keeps_steps=plan.way == "rerun",
+                kept_sessions=attached_tools if self.repeats_ids else (),
+            )
         super().__init__(request, plan, Journal(record), mark_dirty)
         self.saved_calls = None
         self.saved_pieces: dict[int, list[Event]] = {}
@@ -113,13 +144,15 @@ class LoopRun(ServerRun):
         self.has_recorded_key = False
         self.unreached: dict[int, str] = {}
         self.messages: dict[int, int] = {}
-        if salt:
+        self.last_headers: dict[str, httpx.Headers] = {}
+        if plan.way != "replay":
             self.saved_calls = SavedCalls(
                 self.journal,
                 partial(_log_difference, self.rollout_id),
                 is_rescored=plan.cause == "rescored",
             )
             self.journal.note_resumption("ran_again")
+        self._attached_tools = attached_tools
         self._gate, self.write_ahead = gate, write_ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate
         self.lacked_files = False  # whether its loop ran while descriptors were used up
@@ -137,6 +170,7 @@ class LoopRun(ServerRun):
             holds=holds,
             salt=salt,
         )
+        self.scheduler.repeats_ids = self.repeats_ids
         self.clock = self.scheduler.clock
         self.caught_up: asyncio.Future[None] | None = None  # Its admission waits for this.
         if plan.journal is not None:
@@ -160,11 +194,13 @@ class LoopRun(ServerRun):
         if plan.cause in ("forked", "rescored") or record.forks:
             self.scheduler.catch_up.keep_date()
             return
+        called = {entry.server for entry in record.entries}
+        opens_sessions = not (self.repeats_ids or called.isdisjoint(self._attached_tools))
         if is_fast:
             skippable_s = math.inf
         elif plan.way == "replay":
             skippable_s = catch_up.skippable_in_replay_s(record)
-        elif plan.way == "rerun" and not has_live_calls(record):
+        elif plan.way == "rerun" and not (has_live_calls(record) or opens_sessions):
             skippable_s = catch_up.skippable_in_rerun_s(record)
         else:
             skippable_s = 0.0
@@ -266,6 +302,9 @@ class LoopRun(ServerRun):
             if not scheduler.leaves_sessions:
                 await scheduler.environments.close()
             scheduler.environments.release()
+        if self.attached is not None and not scheduler.leaves_sessions:
+            await self.attached.close()
+        self.attached = None
         scheduler.temporary_files.close(has_result=not (self.refusal or scheduler.superseded))
 
     @property
@@ -386,6 +425,11 @@ class LoopRun(ServerRun):
     def has_step_marks(self) -> bool:
         return self.scheduler.step_marks is not None and self.scheduler.step_marks.has_marks
 
+    @property
+    def has_keyless_call(self) -> bool:
+        marks = self.scheduler.step_marks
+        return marks is not None and any(number in marks.keyless for number in self.in_flight)
+
     def open_step_marks(self) -> StepMarks | None:
         """Return the record of the rollout's calls that have begun, unless the run needs none."""
         scheduler = self.scheduler
@@ -402,7 +446,7 @@ class LoopRun(ServerRun):
     def note_unsaved_tool(self, server: str) -> None:
         """Note a call to a tool whose session is not saved. Raises ReplayMismatch in a replay."""
         what = f"calls the tool {server}, whose state is not saved"
-        if self.plan.way == "replay" and self.plan.cause in (*_AFTER_A_CRASH, "rescored"):
+        if self.repeats_ids and self.plan.cause in (*_AFTER_A_CRASH, "rescored"):
             # The lost run may have got further than its journal, and used the same ids there.
             raise ReplayMismatch(f"it {what}")
         self.scheduler.note_own_io(what)

@@ -258,6 +258,7 @@ class AgentServerCore(RunServer[LoopRun]):
             write_ahead=self._write_ahead,
             holds=self._holds_of(request),
             unsaved_tools=self._router.unsaved,
+            attached_tools=self._router.attached,
         )
         run.journal.blobs = blobs
         run.scheduler.is_saved = self.mode == "export"
@@ -324,6 +325,7 @@ class AgentServerCore(RunServer[LoopRun]):
         """
         successor = self._new_run(request, plan)
         successor.reply, run.reply = run.reply, successor.reply
+        successor.last_headers = run.last_headers
         run.scheduler.superseded = True
         return self._launch(successor)
 
@@ -385,12 +387,7 @@ class AgentServerCore(RunServer[LoopRun]):
         if journal_log is not None and not run.over and journal_log.lacks_own_work(run):
             # The trainer may hold this ending, and a crash must not undo it (F14.1).
             await journal_log.write(run)
-        if journal_log is not None and run.scheduler.environments and run.has_step_marks:
-            await journal_log.sync()  # A power cut must not lead back into a session that ends now.
-        if run.scheduler.environments is not None and not run.over:
-            await run.scheduler.environments.close()  # The job may end with this result.
-        if not run.over and run.scheduler.may_have_used_lost_session():
-            run.diverge("it may have read a session that has expired")
+        await self._close_sessions(run)  # The job may end with this result.
         run.note_repeated_effects()
         if run.lacked_files:  # The loop may have caught the error.
             error = outages.OUT_OF_FILES
@@ -399,6 +396,21 @@ class AgentServerCore(RunServer[LoopRun]):
         if obstacle is None and failed and run.journal.replayed_turns >= failed.turns:
             obstacle = outages.skipped_call(record, run.messages, failed)
         return result, outages.rollout_error(record, error, obstacle)
+
+    async def _close_sessions(self, run: LoopRun) -> None:
+        """Close what a run whose agent has ended leaves open, unless another has to take over."""
+        environments = run.scheduler.environments
+        may_close = environments is not None or run.attached is not None
+        if self._journal_log is not None and may_close and run.has_step_marks:
+            await self._journal_log.sync()  # A power cut must not lead back into a closed session.
+        if environments is not None and not run.over:
+            await environments.close()
+        if run.attached is not None and not run.over:
+            await run.attached.confirm_if_used()
+        if not run.over and run.scheduler.may_have_used_lost_session():
+            run.diverge("it may have read a session that has expired")
+        if run.attached is not None and not run.over:
+            await run.attached.close()
 
     def _obstacle_of(self, run: LoopRun, error: RunError | None) -> outages.Obstacle | None:
         """Return a failure that no sample has caused, and that the agent has not overcome."""

@@ -135,7 +135,7 @@ class ResourceSettings(ServerSettings):
 
     Attributes:
         agents_rerun: Whether a restored agent sends all its calls again, to a new session.
-        attaches: Whether a session keeps its name in the app after a restore.
+        attaches: Whether sessions outlive the job, so that each call says where its session is.
         watches_effects: Whether a replayed session is replaced before it repeats an effect.
         clock: With "real", the clocks of replayed sessions count the downtime.
         models: The URLs of the model. The app's own calls to them stay out of weight updates (U6).
@@ -408,8 +408,6 @@ class ResourceServerCore(Part[ResourceSession]):
             response = await handle_errors(
                 reader.serve(partial(self._serve_in_session, caller, call))
             )
-            if self._settings.attaches and self._log is not None:
-                await self._log.write_after_call(caller.rollout_id)
             return await reader.finish(response)
 
     async def _serve_in_session(self, caller: CallingRun, call: ToolRequest) -> Response:
@@ -651,6 +649,7 @@ class ResourceServerCore(Part[ResourceSession]):
         session.run = caller.run
         await self._wait_for_codec(rollout_id, session, request)
         group = session.group if _joins(session, caller, request) else None
+        self._follow_caller(session, caller, identity, request)
         if caller.recovering and group is None:
             if (limit := number_in(request.headers, recovery.REWIND)) is not None:
                 is_branch = branching.BRANCH in request.headers
@@ -693,6 +692,27 @@ class ResourceServerCore(Part[ResourceSession]):
             # Without a codec, the next session has another name, so a cancelled call may linger.
             await group.until_idle(awaits_cancelled=self._codec is not None)
             return to_response(reply.result())
+
+    def _follow_caller(
+        self,
+        session: ResourceSession,
+        caller: CallingRun,
+        identity: RequestIdentity,
+        request: ToolRequest,
+    ) -> None:
+        """Put an attached session where its caller has left it, unless this call may be applied."""
+        if not self._settings.attaches or _joins(session, caller, request):
+            return
+        may_be_applied = request.id in session.answers or recovery.CUT_OFF in request.headers
+        if may_be_applied or recovery.REWIND in request.headers or identity.revision is None:
+            return
+        is_cancelled = session.group is not None and session.group.is_cancelled
+        is_elsewhere = (session.revision, session.chain) != (identity.revision, identity.chain)
+        if is_cancelled or is_elsewhere or session.uncertain:
+            session.reset(session.run, session.lineage)
+            session.revision = identity.revision
+            session.chain = identity.chain
+            self.gate.touch()
 
     async def _log_takeover(
         self,
@@ -909,12 +929,10 @@ class ResourceServerCore(Part[ResourceSession]):
                 EffectWatch.install()
         if self._codec is not None:
             return request.scope
-        return scope_with_rollout(request, self._name_in_app(rollout_id, session))
-
-    def _name_in_app(self, rollout_id: str, session: ResourceSession) -> str:
-        if self._settings.attaches and session.revision:
-            return session.last_name
-        return unique_name(rollout_id, session, self._generation)
+        name = request.headers.get(recovery.SESSION) if self._settings.attaches else ""
+        return scope_with_rollout(
+            request, name or unique_name(rollout_id, session, self._generation)
+        )
 
     async def _replay_requests(self, rollout_id: str, session: ResourceSession, scope: Any) -> None:
         """Replay a restored session's logged requests. If that fails, give up the session."""
@@ -975,9 +993,6 @@ class ResourceServerCore(Part[ResourceSession]):
         elif self._settings.agents_rerun and _is_model_error(scope["path"], body, reply):
             # It has changed nothing, and the agent server may send the call again.
             return _with_state_of(session, reply)
-        if self._settings.attaches:
-            name = recovery.SESSION, self._name_in_app(rollout_id, session)
-            reply = evolve(reply, headers=(*reply.headers, name))
         rebuilt_by = request.headers.get(recovery.REBUILT_BY, recovery.NOT_REBUILT)
         reply = with_rebuilt_by(reply, rebuilt_by)
         identity, reply = identity.on(session), chained(session.chain, digest, reply)

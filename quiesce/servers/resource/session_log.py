@@ -87,15 +87,6 @@ class SessionLog:
         """Return once the log has every session as it is now, or says that it may not."""
         await self._commit_all(())
 
-    async def write_after_call(self, rollout_id: str) -> None:
-        """Return once the log has a session that cannot catch up by repeating its calls."""
-        session = self._sessions.entries.get(rollout_id)
-        group = None if session is None else session.group
-        # The last call of a group has its response just before the session is unpinned.
-        while group is not None and group.is_open and not group.is_running:  # noqa: ASYNC110
-            await asyncio.sleep(0)
-        await self._write_exportable()
-
     async def sync(self, *, is_held: bool) -> None:
         """Log what has changed without a call, or what a slow codec has not exported yet.
 

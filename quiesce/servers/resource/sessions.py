@@ -143,12 +143,6 @@ class ResourceSession:
         """A value that is greater for a later copy of the session."""
         return self.run.attempt_index, self.revision
 
-    @property
-    def last_name(self) -> str:
-        """The name under which the app has had the last call, if the tool attaches."""
-        *_, last = self.answers.values()
-        return dict(last.reply.headers)[recovery.SESSION]
-
     def record(self, request_id: str, response: RecordedResponse) -> None:
         """Store a response, so that a retry of the request gets it too.
 

@@ -22,7 +22,11 @@ from quiesce.participants.gym.client.client import NEVER_SENT
 from quiesce.participants.gym.client.connections import has_whole_body, read_content
 from quiesce.participants.gym.protocol import branching, ends, recovery, weights, wire, work
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
-from quiesce.participants.gym.protocol.model_routes import generates, suits_any_replica
+from quiesce.participants.gym.protocol.model_routes import (
+    generates,
+    is_model_path,
+    suits_any_replica,
+)
 from quiesce.replay import other_hosts
 from quiesce.replay.other_hosts import OnPiece
 from quiesce.replay.work_time import OpenCall, Work
@@ -529,9 +533,10 @@ class CallSender:
             headers[recovery.EXPECT_CHAIN] = self._chain(entry.server)
             if journal.forks:
                 headers[branching.FORK] = "yes"
-            if not journal.revisions.get(entry.server) and NEW_SESSIONS in journal.unrecorded:
+            is_anew = NEW_SESSIONS in journal.unrecorded or entry.server in self._router.attached
+            if is_anew and not journal.revisions.get(entry.server):
                 headers[branching.BRANCH] = branching.ANEW
-            is_replayed = run.plan.way == "replay" and run.plan.cause in ("restored", "recovered")
+            is_replayed = run.repeats_ids and run.plan.cause in ("restored", "recovered")
             if is_replayed and not journal.revisions.get(entry.server):
                 headers[recovery.REPLAYED] = "yes"
             if run.plan.cause == "rescored":
@@ -601,7 +606,7 @@ def kind_at_policy(request: httpx.Request) -> call_errors.Kind | None:
     scope = {"method": request.method, "path": request.url.path}
     if generates(scope):
         return "policy"
-    if other_hosts.is_model_path(request.url.path):  # such as for embeddings
+    if is_model_path(request.url.path):  # such as for embeddings
         return "judge"
     return "query" if suits_any_replica(scope) else None
 

@@ -17,7 +17,7 @@ from attrs import evolve
 from quiesce.models.apis import UNKNOWN, api_of, sse
 from quiesce.participants.gym.protocol import blame, ends, wire
 from quiesce.participants.gym.protocol.ends import Outage, RunError, RunFailed
-from quiesce.replay.other_hosts import is_model_path
+from quiesce.participants.gym.protocol.model_routes import is_model_path
 from quiesce.servers.runs import call_errors
 from quiesce.servers.runs.call_errors import verdict_on
 from quiesce.servers.runs.calls import (

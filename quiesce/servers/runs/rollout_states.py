@@ -39,6 +39,7 @@ class ServerRun:
     clock: WorkClock
     clock_lag_s = 0
     has_steps = False  # whether its loop has called one of the user's steps
+    repeats_ids = True  # whether it begins with the same ids as the last run of its journal
     is_isolated = True  # whether its code cannot disturb the next run of its rollout
 
     def __init__(
@@ -86,6 +87,11 @@ class ServerRun:
     def has_effects(self) -> bool:
         """Whether it may have met what a discarded run of its rollout has left behind."""
         return side_effect(self.journal.unrecorded) is not None
+
+    @property
+    def has_keyless_call(self) -> bool:
+        """Whether a crash now would leave a session that survives it in an unknown state."""
+        return False
 
     def finish(self, reply: wire.RunReply) -> None:
         """End the run with this result."""

@@ -27,6 +27,7 @@ from quiesce.storage.journal.journal import Record
 from quiesce.storage.journal.records import (
     encode_journal,
 )
+from quiesce.storage.journal.unrecorded import KEYLESS_CALL
 
 
 class AgentPart(ExportCache):
@@ -67,7 +68,9 @@ class AgentPart(ExportCache):
             self._cache_result(state)
         else:
             self._cache_run(state.state_to_save())
-        actions = state.journal.unrecorded if isinstance(state, ServerRun | SavedRun) else ()
+        actions = [*state.journal.unrecorded] if isinstance(state, ServerRun | SavedRun) else []
+        if isinstance(state, ServerRun) and state.has_keyless_call:
+            actions.append(KEYLESS_CALL)
         has_steps = isinstance(state, ServerRun) and state.has_steps
         self._unrecorded.update(name, actions, is_saved=reason is None, has_steps=has_steps)
         if isinstance(state, ServerRun) and reason is None and not state.aligned:

@@ -40,7 +40,7 @@ from quiesce.servers.http.asgi import (
 )
 from quiesce.servers.runs import outages
 from quiesce.servers.runs.journal_log import JournalLog
-from quiesce.servers.runs.options import Attach, Mode
+from quiesce.servers.runs.options import Mode, SessionHooks
 from quiesce.servers.runs.resume import expected_state, plan_for, recovered_state
 from quiesce.servers.runs.retries import Retries
 from quiesce.servers.runs.rollout_states import (
@@ -85,8 +85,7 @@ class RunSettings(ServerSettings):
         irreversible_tools: With retries, the tools whose state can neither go back nor be built
             anew.
         unsaved_tools: The tools whose sessions a restored loop builds anew, by running again.
-        attached_tools: Those of them in whose sessions a replay may continue, each with the
-            function that checks a session, if it has one.
+        attached_tools: Those of them in whose sessions a restored run may continue.
         parallel_tools: For each tool whose calls may overlap, whether a codec exports it (W97).
         group_tools: The tools at which the members of a group share a replica.
         max_blocked_s: By tool, how long another call or its codec may block it.
@@ -105,7 +104,7 @@ class RunSettings(ServerSettings):
     waits_for_tools: bool = True
     irreversible_tools: frozenset[str] = frozenset()
     unsaved_tools: frozenset[str] = frozenset()
-    attached_tools: Mapping[str, Attach | None] = field(factory=dict)
+    attached_tools: Mapping[str, SessionHooks] = field(factory=dict)
     parallel_tools: Mapping[str, bool] = field(factory=dict)
     group_tools: frozenset[str] = frozenset()
     max_blocked_s: Mapping[str, float] = field(factory=dict)

@@ -15,7 +15,7 @@ from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.servers.http.asgi import App, join_url
-from quiesce.servers.runs.options import Attach
+from quiesce.servers.runs.options import SessionHooks
 from quiesce.servers.runs.retries import Retries
 from quiesce.servers.runs.sent_calls import SentCallLog
 from quiesce.util.cancellation import CallCanceller
@@ -54,7 +54,7 @@ class ServiceRouter:
         itself: tuple[str, App] | None = None,
         *,
         unsaved: frozenset[str] = frozenset(),
-        attached: Mapping[str, Attach | None] = {},
+        attached: Mapping[str, SessionHooks] = {},
         irreversible: frozenset[str] = frozenset(),
         parallel: Mapping[str, bool] = {},
         by_group: frozenset[str] = frozenset(),

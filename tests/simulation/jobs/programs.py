@@ -115,6 +115,7 @@ def new_job(machine: Machine) -> quiesce.Job:
         "attached": quiesce.Tool(
             mode="attach",
             attach=user.attach if setup.has_attach else None,
+            close=user.close,
             parallel_calls=setup.parallel_calls,
         ),
     }.get(setup.tool)

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Iterator
 
 from tests.simulation.jobs import faults
-from tests.simulation.jobs.allowances import FIRST_SCOUT_S
 from tests.simulation.jobs.execution import Execution, Fault
 from tests.simulation.jobs.losses import may_start_over
 from tests.simulation.jobs.provider import Completion
@@ -31,11 +30,11 @@ def check(job: Execution, lost: list[Completion]) -> Iterator[tuple[str, object]
             if it.kind in faults.KILLS and session.opened_s <= it.ended_s + 0.1
             if successor is None or it.began_s <= successor.opened_s
         ]
-        is_left = successor and session.calls and not _is_rerun_that_scouts(session, successor, job)
-        if is_left and not _may_be_left(session, kills, job, lost):
+        if successor and session.calls and not _may_be_left(session, kills, job, lost):
             yield "repeated work: session", detail
         # A session is closed at most once, so a further kill may come just before that.
         may_stay_open = session.has_expired or (successor is not None and len(kills) > 1)
+        may_stay_open |= session.caller in _refused_by_tool(job)
         if _must_be_closed(session, kills, job) and not (session.is_closed or may_stay_open):
             yield "a session is left open", detail
         if successor is None and session.calls:
@@ -43,43 +42,27 @@ def check(job: Execution, lost: list[Completion]) -> Iterator[tuple[str, object]
             job.machine.story.counts["sessions continued"] += is_hit
 
 
+def _refused_by_tool(job: Execution) -> set[str | None]:
+    outages = (it for it in job.machine.outages if it.server == "tool")
+    return {caller for outage in outages for caller, _ in outage.refused}
+
+
 def _may_be_left(
     session: Session, kills: list[Fault], job: Execution, lost: list[Completion]
 ) -> bool:
     caller = session.caller
-    refused = {
-        it for outage in job.machine.outages if outage.server == "tool" for it, _ in outage.refused
-    }
     return (
         session.has_expired
-        or bool(refused & {caller, None})
+        or bool(_refused_by_tool(job) & {caller, None})
         or (caller.startswith("test") and job.record.outdated_extras > 0)
         or any(it.caller == caller and may_start_over(it, job) for it in lost)
         or any(_may_lose_track(session, kill, job) for kill in kills)
     )
 
 
-def _is_rerun_that_scouts(session: Session, successor: Session, job: Execution) -> bool:
-    """Return whether its run may go back to a judge's outage, without recorded ids."""
-    first = next(it for it in job.machine.service.sessions.values() if it.caller == session.caller)
-    return session is not first and any(
-        max(outage.began_s, session.opened_s) + FIRST_SCOUT_S <= at_s <= successor.opened_s
-        for outage in job.machine.outages
-        if outage.server == "judge"
-        for caller, at_s in outage.refused
-        if caller == session.caller
-    )
-
-
 def _may_lose_track(session: Session, kill: Fault, job: Execution) -> bool:
     """Return whether the manual lets this kill cost a rollout its session."""
     setup = job.machine.case.setup
-    first = next(it for it in job.machine.service.sessions.values() if it.caller == session.caller)
-    # The ids of a rollout that runs again are not recorded, and neither is the order of such calls.
-    if setup.tool == "attached" and (session is not first or setup.parallel_calls):
-        return True
-    if kill.victim is not None and kill.victim.name.startswith("shell"):  # It had the name.
-        return True
     is_slow = any(it.command["takes_s"] > TOOL_LIMIT_S for it in session.calls)
     if setup.tool == "client" and "limits_tool" in setup.habits and is_slow:
         return True  # The state after a cancelled call is not saved.
@@ -118,7 +101,8 @@ def _is_idle(session: Session, kill: Fault, job: Execution) -> bool:
 
 def _must_be_closed(session: Session, kills: list[Fault], job: Execution) -> bool:
     setup = job.machine.case.setup
-    if setup.tool != "client" or job.took_s is None:
+    has_close = setup.tool == "client" or setup.entry != "run"
+    if not has_close or job.took_s is None:
         return False
     is_continued = not (session.caller.startswith("test") and job.record.outdated_extras)
     return not kills or (bool(session.calls) and is_continued)

@@ -154,10 +154,14 @@ async def post(verb, session, body, has_key=False):
     )
 
 
-async def attach(request):
+async def post_beside(path, request):
     headers = {"x-quiesce-rollout": request.headers["x-quiesce-rollout"]}
-    url = request.url.copy_with(path="/exists")
+    url = request.url.copy_with(path=path)
     (await client.post(url, content=request.content, headers=headers)).raise_for_status()
+
+
+attach = partial(post_beside, "/exists")
+close = partial(post_beside, "/close")
 
 
 @checkpointed("open", "execute", mode="attach", close="close")
