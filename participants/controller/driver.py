@@ -205,7 +205,8 @@ class RolloutDriver:
         except TimeoutError:
             return await self._recover_held(run)
         # If nothing was sampled, starting over is no second chance, and it profits from a repair.
-        is_setup = why or outcome.is_unsampled or outcome.error_kind == ends.SETUP_ERROR
+        could_not_start = outcome.is_unsampled or (outcome.is_outage and not outcome.turns)
+        is_setup = why or could_not_start or outcome.error_kind == ends.SETUP_ERROR
         is_new = run.request.expect == "fresh" or outcome.refused_in == run.request.attempt_index
         if is_setup and (is_old or not is_new):
             run.reason = OLD_ERROR
