@@ -43,6 +43,16 @@ async def run(task, bonus=0, suffix: str = ""):
         return grade(await ask(name)) * key() + bonus
     if name == "keyed prompt":
         return 0 * await ask("first") + await ask(f"key {key()}")
+    if name == "fewer turns":
+        return sum([0 * await ask(f"turn {turn}") for turn in range(4 - key())])
+    if name == "optional turn":
+        first = await ask("first")
+        if key() == 1:
+            await ask("critique")
+        return first + await ask("last")
+    if name in ("fewer tries", "more tries"):
+        tries = 3 - key() if name == "fewer tries" else key()
+        return max([await ask(name) for _ in range(tries)])
     if name == "process":
         return await ask(PROCESS_NAME)
     if name == "counter":
@@ -84,6 +94,8 @@ with quiesce.BlockingJob("job", agent=run, model=os.environ["MODEL"], **options)
         groups = job.evaluate(tasks)
     else:
         groups = job.play(1, tasks)
+    turns = [it[-1].turns for it in groups]
+    print(f"Turns: {turns}", file=sys.stderr)
     print(json.dumps({it[0].task["name"]: it[-1].row.get("reward") for it in groups}))
     assert all(len({one.row.get("reward") for one in it}) == 1 for it in groups)
 """
@@ -148,6 +160,17 @@ def test_other_requests_start_a_rollout_over_with_its_earlier_replies(tmp_path, 
         rewards, _ = train(tmp_path, model, 1, ["keyed prompt"])
         assert rewards == {"keyed prompt": number(f"key {key}")}
     assert (model.calls.total(), model.repeated) == (4, set())
+
+
+@pytest.mark.parametrize(
+    ("name", "turns"),
+    [("fewer turns", 2), ("optional turn", 2), ("fewer tries", 1), ("more tries", 2)],
+)
+def test_another_number_of_turns_starts_a_rollout_over(tmp_path, model, name, turns):
+    before, _ = train(tmp_path, model, 1, [name])
+    (tmp_path / "key.txt").write_text("2")
+    after, log = train(tmp_path, model, 1, [name])
+    assert (after, f"Turns: [{turns}]" in log) == (before, True)
 
 
 def test_an_unchanged_agent_keeps_results_that_no_replay_repeats(tmp_path, model):

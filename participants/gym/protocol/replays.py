@@ -11,7 +11,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.util.jsontext import digest_of
 
 ROUTE = "/ng-control/v1/replay"
-REQUEST = "request"  # begins the outcome of a replay that makes a call which its journal lacks
+REQUEST = "request"  # begins the outcome of a replay that makes other calls than its journal has
 
 
 @frozen

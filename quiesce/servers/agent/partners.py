@@ -6,6 +6,7 @@ Such a replay sends nothing and executes no step. It changes no result, and no s
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 
@@ -29,6 +30,7 @@ from quiesce.util.jsontext import digest_of
 from quiesce.util.reply import Reply
 
 CHECK_S = 0.25
+CallKind = tuple[str, str, str, str]  # the server, method, route and digest
 
 
 class _PartnerScheduler(Scheduler):
@@ -73,10 +75,13 @@ class CheckedRun(PartnerRun):
     """The replay of a finished rollout at its original date, which shows a change of its agent.
 
     Attributes:
-        new_call: The first call that no journal of its group has, or "".
+        new_call: The first call that no journal of its group has, or that is one turn too many.
+        calls_of_process: The calls of all such replays in this process.
     """
 
     new_call = ""
+    calls_of_process: set[CallKind]
+    _passed_over: Entry | None = None  # the saved call in whose place it has made another
 
     def _plan_catch_up(self, record: Record, *, is_fast: bool) -> None:  # noqa: ARG002
         self.scheduler.catch_up.keep_date()
@@ -85,14 +90,39 @@ class CheckedRun(PartnerRun):
         self, server: str, method: str, route: str, digest: str, inputs: str
     ) -> int | None:
         kind = server, method, recorded_route(route), digest
-        if not (self.over or self.new_call or kind in self._saved_kinds):
-            self.new_call = " ".join(kind)
+        if not (self.over or self.new_call):
+            self._note_call(kind)
         return super().number_for(server, method, route, digest, inputs)
 
+    def _note_call(self, kind: CallKind) -> None:
+        self.calls_of_process.add(kind)
+        self._calls[kind] += 1
+        is_extra_turn = kind in self._saved_turns and self._calls[kind] > self._saved_calls[kind]
+        if is_extra_turn or kind not in self._kinds_of_group:
+            self.new_call = " ".join(kind)
+        elif self.scheduler.replay is not None and not self.scheduler.is_concurrent:
+            journal = self.journal
+            if journal.unreplayed and not (due := journal.entry(journal.issued + 1)).is_kind(*kind):
+                self._passed_over = due
+
     @cached_property
-    def _saved_kinds(self) -> set[tuple[str, str, str, str]]:
-        entries = (entry for journal in self.group_journals for entry in journal.entries)
-        return {(entry.server, entry.method, entry.route, entry.digest) for entry in entries}
+    def _calls(self) -> Counter[CallKind]:
+        return Counter()
+
+    @cached_property
+    def _saved_calls(self) -> Counter[CallKind]:
+        assert self.plan.journal is not None
+        return Counter(map(_kind_of, self.plan.journal.entries))
+
+    @cached_property
+    def _saved_turns(self) -> Counter[CallKind]:
+        assert self.plan.journal is not None
+        entries = self.plan.journal.entries
+        return Counter(_kind_of(it) for it in entries if it.committed and not it.unused)
+
+    @cached_property
+    def _kinds_of_group(self) -> set[CallKind]:
+        return {_kind_of(entry) for journal in self.group_journals for entry in journal.entries}
 
     @property
     def is_quiet(self) -> bool:
@@ -106,9 +136,22 @@ class CheckedRun(PartnerRun):
         if self.new_call:
             return f"{replays.REQUEST} {digest_of(self.new_call)}"
         if self.over or self.work is None or not self.work.done():
-            return None
+            return self._omission([_kind_of(self._passed_over)]) if self._passed_over else None
         reply = build_run_reply(self, *ending_of(self.work))
-        return replays.outcome_of(reply.result, reply.error)
+        return self._omission(self._saved_turns) or replays.outcome_of(reply.result, reply.error)
+
+    def _omission(self, kinds: Iterable[CallKind]) -> str | None:
+        """Return the outcome of a replay that has left out a turn among these calls, or None."""
+        for kind in kinds:
+            # Another rollout may have made the call for all, or have put its reply into a cache.
+            is_shared = not self._calls[kind] and kind in self.calls_of_process
+            if self._calls[kind] < self._saved_turns[kind] and not is_shared:
+                return f"{replays.REQUEST} {digest_of(['without', *kind])}"
+        return None
+
+
+def _kind_of(entry: Entry) -> CallKind:
+    return entry.server, entry.method, entry.route, entry.digest
 
 
 async def until_ended_or_quiet(runs: Sequence[CheckedRun]) -> None:

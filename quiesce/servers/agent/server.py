@@ -54,6 +54,7 @@ from quiesce.servers.agent.admission import CatchUpQueue
 from quiesce.servers.agent.held_blobs import HeldBlobs
 from quiesce.servers.agent.memory_waits import MemoryWaits
 from quiesce.servers.agent.partners import (
+    CallKind,
     CheckedRun,
     PartnerRun,
     PartnerTransport,
@@ -161,6 +162,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._app = settings.app
         self._records_requests = settings.record_requests
         self._blobs = HeldBlobs()
+        self._checked_calls = set[CallKind]()
         self.app.routes[recovery.LOGGED] = Route(recovery.Logged, self._receive_blobs, STATE_BYTES)
         self.app.routes[replays.ROUTE] = Route(
             replays.FinishedGroup, self._check_finished, STATE_BYTES, replays.Outcomes
@@ -619,6 +621,7 @@ class AgentServerCore(RunServer[LoopRun]):
             plan = self._prepared(ResumePlan(cause="restored", journal=journal))
             run = CheckedRun(request, plan, self.gate, ignore, holds=self._holds_of(request))
             run.group_journals = list(filter(None, journals.values()))
+            run.calls_of_process = self._checked_calls
             run.work = asyncio.create_task(self._play(run), context=Context())
             runs.append(run)
         try:
