@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import sys
+import time
 import zlib
 from functools import partial
 
@@ -19,7 +20,7 @@ from tests.jobs.run_folder import Folder
 from tests.jobs.support import finish, python
 
 AGENT = """
-import datetime, itertools, os, subprocess, uuid
+import asyncio, datetime, itertools, os, subprocess, time, uuid
 import httpx, quiesce.gym
 from grader import grade
 
@@ -53,6 +54,10 @@ async def run(task, bonus=0, suffix: str = ""):
     if name in ("fewer tries", "more tries"):
         tries = 3 - key() if name == "fewer tries" else key()
         return max([await ask(name) for _ in range(tries)])
+    if name.startswith("sleeps"):
+        number = await ask(name)
+        await asyncio.to_thread(time.sleep, 3)
+        return number * (key() if name == "sleeps last" else 1)
     if name == "process":
         return await ask(PROCESS_NAME)
     if name == "counter":
@@ -171,6 +176,15 @@ def test_another_number_of_turns_starts_a_rollout_over(tmp_path, model, name, tu
     (tmp_path / "key.txt").write_text("2")
     after, log = train(tmp_path, model, 1, [name])
     assert (after, f"Turns: [{turns}]" in log) == (before, True)
+
+
+def test_a_start_checks_every_group_without_adding_up_their_sleeps(tmp_path, model):
+    names = [*["sleeps"] * 39, "sleeps last"]
+    train(tmp_path, model, 1, names)
+    (tmp_path / "key.txt").write_text("2")
+    began_s = time.monotonic()
+    assert train(tmp_path, model, 1, names)[0]["sleeps last"] == 2 * number("sleeps last")
+    assert time.monotonic() - began_s < 3 * len(names)
 
 
 def test_an_unchanged_agent_keeps_results_that_no_replay_repeats(tmp_path, model):

@@ -137,10 +137,9 @@ class JobCoordinator(GymCoordinator):
             await self._failover.send_logged(self._client.servers[server], recovery.Logged(lines))
 
     async def replay(
-        self, server: str, rollouts: Sequence[wire.Partner], timeout_s: float
+        self, server: str, message: replays.FinishedGroups, timeout_s: float
     ) -> Mapping[str, str]:
         """Return how these finished rollouts end in a replay that sends nothing. Raises Refused."""
-        message = replays.FinishedGroup(tuple(rollouts))
         target = self._client.servers[server]
         response = await self._client.post(
             target, replays.ROUTE, message, replays.Outcomes, timeout_s

@@ -15,10 +15,10 @@ REQUEST = "request"  # begins the outcome of a replay that makes other calls tha
 
 
 @frozen
-class FinishedGroup:
-    """The finished members of one group."""
+class FinishedGroups:
+    """The finished members of each group that is to be replayed, all at once."""
 
-    members: tuple[wire.Partner, ...]
+    groups: tuple[tuple[wire.Partner, ...], ...]
 
 
 @frozen

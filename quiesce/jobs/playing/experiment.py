@@ -95,7 +95,7 @@ class Experiment:
             return ""
         from quiesce.jobs.checks.behaviour import find_difference
 
-        return await find_difference(self.folder, self.rescoring_specs, groups)
+        return await find_difference(self.folder, self.rescoring_specs, groups, self.concurrency)
 
     def reruns_tools(self, journal: Record, *, has_changed: bool) -> bool:
         """Return whether a journal's results of tools and steps are outdated."""

@@ -165,7 +165,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._checked_calls = set[CallKind]()
         self.app.routes[recovery.LOGGED] = Route(recovery.Logged, self._receive_blobs, STATE_BYTES)
         self.app.routes[replays.ROUTE] = Route(
-            replays.FinishedGroup, self._check_finished, STATE_BYTES, replays.Outcomes
+            replays.FinishedGroups, self._check_finished, STATE_BYTES, replays.Outcomes
         )
         if settings.log is not None:
             self._journal_log = JournalLog(settings.log)
@@ -602,11 +602,22 @@ class AgentServerCore(RunServer[LoopRun]):
         self._router.forget(run.rollout_id)
         await run.unwind()
 
-    async def _check_finished(self, message: replays.FinishedGroup) -> replays.Outcomes:
-        """Replay a group's finished rollouts together, and return how they end now."""
-        journals = {it.rollout_id: _journal_of(it) for it in message.members}
+    async def _check_finished(self, message: replays.FinishedGroups) -> replays.Outcomes:
+        """Replay these finished rollouts together, and return how they end now."""
+        runs = [run for members in message.groups for run in self._start_checks(members)]
+        try:
+            await until_ended_or_quiet(runs)
+            return replays.Outcomes({it.rollout_id: end for it in runs if (end := it.outcome())})
+        finally:
+            for run in runs:
+                run.cancel(wire.NOT_RECORDED, "its check is over")
+                self._router.forget(run.rollout_id)
+                self._detach(run.unwind())
+
+    def _start_checks(self, members: Sequence[wire.Partner]) -> list[CheckedRun]:
+        journals = {it.rollout_id: _journal_of(it) for it in members}
         runs = []
-        for saved in message.members:
+        for saved in members:
             if (journal := journals[saved.rollout_id]) is None:
                 continue
             number = saved.attempt_index + 1
@@ -624,14 +635,7 @@ class AgentServerCore(RunServer[LoopRun]):
             run.calls_of_process = self._checked_calls
             run.work = asyncio.create_task(self._play(run), context=Context())
             runs.append(run)
-        try:
-            await until_ended_or_quiet(runs)
-            return replays.Outcomes({it.rollout_id: end for it in runs if (end := it.outcome())})
-        finally:
-            for run in runs:
-                run.cancel(wire.NOT_RECORDED, "its check is over")
-                self._router.forget(run.rollout_id)
-                self._detach(run.unwind())
+        return runs
 
     def _restart_soon(self) -> None:
         """Have the supervisor replace this process, in which a group would find its old values."""
