@@ -107,7 +107,7 @@ async def check_results(experiment: Experiment, rl: JobController, *, retries: b
     elif stale and histories.keys().isdisjoint(stale):
         difference = "its code is another one, and the folder lacks the conversations to try it on"
     else:
-        difference = await experiment.difference_in(_each(groups))
+        difference = await experiment.difference_in(rl, _each(groups))
     if stale and not difference:
         changed = [[it for it in group if it.rollout_id in stale] for group in groups]
         difference = await _difference_in_rescoring(experiment, rl, changed)

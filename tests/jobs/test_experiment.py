@@ -34,6 +34,13 @@ async def ask(text):
         reply = await http.post(os.environ["MODEL"] + "/v1/chat/completions", json=body)
     return int(reply.json()["choices"][0]["message"]["content"])
 
+LISTINGS = []
+
+async def list_models_once():
+    if not LISTINGS:
+        async with httpx.AsyncClient(verify=False) as http:
+            LISTINGS.append((await http.get(os.environ["MODEL"] + "/v1/models")).json())
+
 def key():
     return int(open("key.txt").read())
 
@@ -58,6 +65,9 @@ async def run(task, bonus=0, suffix: str = ""):
         number = await ask(name)
         await asyncio.to_thread(time.sleep, 3)
         return number * (key() if name == "sleeps last" else 1)
+    if name == "lists":
+        await list_models_once()
+        return await ask(name) * key()
     if name == "process":
         return await ask(PROCESS_NAME)
     if name == "counter":
@@ -318,6 +328,16 @@ def test_a_run_refuses_another_prompt_from_a_file(tmp_path, model):
     (tmp_path / "key.txt").write_text("2")
     assert run(folder, 1, expected=1) == ([], True)
     assert model.calls.total() == 3
+
+
+def test_a_call_that_each_process_makes_once_is_no_change_and_hides_none(tmp_path, model):
+    model.root = "org/a"
+    folder = Folder(tmp_path, model)
+    folder.write([{"name": "lists"}] * 3)
+    for _ in range(2):
+        assert run(folder, 1, "--concurrency", "1") == ([f"{number('lists')}"], False)
+    (tmp_path / "key.txt").write_text("2")
+    assert run(folder, 1, expected=1) == ([], True)
 
 
 def test_a_run_refuses_other_settings_that_decide_its_score(tmp_path, model):

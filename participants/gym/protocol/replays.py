@@ -36,6 +36,11 @@ def outcome_of(result: Any, error: str | None) -> str:
     return digest_of(result["reward"] if has_reward else result)
 
 
+def outcome_of_new_call(kind: tuple[str, str, str, str]) -> str:
+    """Describe a replay that has ended at a call with this server, method, route and digest."""
+    return f"{REQUEST} {digest_of(' '.join(kind))}"
+
+
 def describe_difference(rollout_id: str, outcome: str) -> str:
     """Describe an outcome that differs from the logged one."""
     what = "sends other requests" if outcome.startswith(REQUEST) else "gets another reward"

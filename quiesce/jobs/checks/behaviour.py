@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Container, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
+
+from attrs import define, field
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.running.timing import now_s
@@ -23,18 +25,21 @@ from quiesce.participants.gym.protocol import replays, wire
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.records import encode_journal
 from quiesce.storage.journal.unrecorded import can_replay_finished
+from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 
 Specs = Callable[[], Sequence[ServerSpec]]
 Group = Sequence[History]
+ReadOldest = Callable[[int], Iterator[History]]  # yields that many of the archive's histories
 WORKER = "agent/0"
 POLICY = "policy/0"  # It gets no call, but a set of servers needs one.
 MIN_TIMEOUT_S = 60.0  # The first replay of a process may import libraries.
 SLOWDOWN = 4  # by which a replay may compute for longer than its rollout did
 ONE_AT_A_TIME_S = 5.0
 MAX_AT_ONCE = 256  # rollouts, which is what one worker plays by default
+MAX_SEARCHED = 2000  # archived rollouts, for one that has made a call
 MAX_FAILURES = 2  # After this many, the agent probably blocks or kills its process.
 
 
@@ -45,7 +50,11 @@ def is_checkable(history: History) -> bool:
 
 
 async def find_difference(
-    folder: Path, specs: Specs, groups: AsyncIterator[Group], concurrency: int
+    folder: Path,
+    specs: Specs,
+    groups: AsyncIterator[Group],
+    read_oldest: ReadOldest | None,
+    concurrency: int,
 ) -> str:
     """Describe the first of these finished rollouts that ends otherwise now, or return "".
 
@@ -56,8 +65,10 @@ async def find_difference(
         async with contextlib.AsyncExitStack() as stack:
             first = _Checker(folder, specs, stack)
             second = _Checker(folder, specs, stack)
+            comparison = _Comparison(first, second, read_oldest)
             async for batch in _batches(groups, min(concurrency, MAX_AT_ONCE)):
-                if difference := await _difference_in(batch, first, second):
+                names = {history.rollout_id for history in chain(*batch)}
+                if difference := await comparison.difference_in(batch, names):
                     return difference
     except (JobError, Refused) as error:  # On a cluster, the trainer's machine may lack a library.
         log.warning("Could not check whether the agent's behaviour has changed. %s", error)
@@ -85,18 +96,64 @@ async def _batches(groups: AsyncIterator[Group], size: int) -> AsyncIterator[lis
         yield batch
 
 
-async def _difference_in(groups: Sequence[Group], first: _Checker, second: _Checker) -> str:
-    logged = {it.rollout_id: replays.outcome_of(it.result, it.error) for it in chain(*groups)}
-    outcomes = await first.replay(groups)
-    differing = {name for name, outcome in outcomes.items() if outcome != logged[name]}
-    elsewhere = await second.replay(_groups_with(differing, groups))
-    agreed = {name for name in differing if elsewhere.get(name) == outcomes[name]}
-    for group in _groups_with(agreed, groups):
-        again = await second.replay([group])  # It is alone, so no other group can slow it down.
-        for name in (it.rollout_id for it in group if it.rollout_id in agreed):
-            if again.get(name, outcomes[name]) == outcomes[name]:
-                return replays.describe_difference(name, outcomes[name])
-    return ""
+@define
+class _Comparison:
+    """Compares the replays of two processes with the log.
+
+    Attributes:
+        searched: The outcomes whose new call has been looked for in the archive.
+    """
+
+    first: _Checker
+    second: _Checker
+    read_oldest: ReadOldest | None
+    searched: set[str] = field(factory=set)
+
+    async def difference_in(self, groups: Sequence[Group], names: Container[str]) -> str:
+        """Replay these groups, and describe a difference in one of the named rollouts."""
+        logged = {it.rollout_id: replays.outcome_of(it.result, it.error) for it in chain(*groups)}
+        outcomes = await self.first.replay(groups)
+        differing = {it for it in outcomes if it in names and outcomes[it] != logged[it]}
+        elsewhere = await self.second.replay(_groups_with(differing, groups))
+        agreed = {name for name in differing if elsewhere.get(name) == outcomes[name]}
+        cached = await self._fill_caches({outcomes[name] for name in agreed})
+        retried = {name for name in agreed if outcomes[name] in cached}
+        agreed -= retried
+        for group in _groups_with(agreed, groups):
+            again = await self.second.replay([group])  # No other group can slow it down now.
+            for name in (it.rollout_id for it in group if it.rollout_id in agreed):
+                if again.get(name, outcomes[name]) == outcomes[name]:
+                    return replays.describe_difference(name, outcomes[name])
+        return await self.difference_in(_groups_with(retried, groups), retried) if retried else ""
+
+    async def _fill_caches(self, outcomes: set[str]) -> Container[str]:
+        """Replay other rollouts that have logged these new calls, and return those outcomes.
+
+        An agent may make a call once in each process, such as that for the model's name. Its other
+        rollouts lack the call, so they repeat their journals only after the one that has made it.
+        """
+        wanted = {it for it in outcomes - self.searched if it.startswith(replays.REQUEST)}
+        if not wanted or self.read_oldest is None:
+            return ()
+        self.searched |= wanted
+        senders = await to_daemon(_senders_of, wanted, self.read_oldest)
+        groups = list({it.rollout_id: [it] for it in senders.values()}.values())
+        for checker in (self.first, self.second):
+            await checker.replay(groups)
+        return senders
+
+
+def _senders_of(outcomes: set[str], read_oldest: ReadOldest) -> dict[str, History]:
+    senders: dict[str, History] = {}
+    for history in read_oldest(MAX_SEARCHED):
+        if history.error is None and is_checkable(history):
+            for entry in history.journal.entries:
+                kind = entry.server, entry.method, entry.route, entry.digest
+                if (outcome := replays.outcome_of_new_call(kind)) in outcomes:
+                    senders.setdefault(outcome, history)
+        if len(senders) == len(outcomes):
+            break
+    return senders
 
 
 def _groups_with(rollout_ids: Container[str], groups: Sequence[Group]) -> list[Group]:

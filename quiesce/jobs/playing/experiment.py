@@ -73,7 +73,7 @@ class Experiment:
         if not groups:
             return
         change = "The code of the agent or of a tool has changed" if rl.has_other_code else ""
-        if not change and (difference := await self.difference_in(_histories(rl, groups))):
+        if not change and (difference := await self.difference_in(rl, _histories(rl, groups))):
             change = f"The agent has changed: {difference}"
         if not (change or self.rescore):
             return
@@ -89,13 +89,18 @@ class Experiment:
                 "" if self.has_sandbox else ", with their logged replies for equal requests",
             )
 
-    async def difference_in(self, groups: AsyncIterator[Sequence[History]]) -> str:
+    async def difference_in(
+        self, rl: JobController, groups: AsyncIterator[Sequence[History]]
+    ) -> str:
         """Describe a finished rollout that ends otherwise in a replay, or return ""."""
         if self.is_program:
             return ""
         from quiesce.jobs.checks.behaviour import find_difference
 
-        return await find_difference(self.folder, self.rescoring_specs, groups, self.concurrency)
+        read_oldest = rl.finished_journals.oldest if rl.finished_journals else None
+        return await find_difference(
+            self.folder, self.rescoring_specs, groups, read_oldest, self.concurrency
+        )
 
     def reruns_tools(self, journal: Record, *, has_changed: bool) -> bool:
         """Return whether a journal's results of tools and steps are outdated."""

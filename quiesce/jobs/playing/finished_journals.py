@@ -6,6 +6,7 @@ import contextlib
 import json
 import threading
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +73,13 @@ class FinishedJournals:
                 if len(found) == len(rollout_ids):
                     break
         return found
+
+    def oldest(self, count: int) -> Iterator[History]:
+        """Yield the intact histories among the archive's first lines. It blocks."""
+        with contextlib.suppress(OSError):
+            files = archive_files.files_in(self._folder)
+            lines = (line for it in files for line in archive_files.lines_in(it, lambda _: None))
+            yield from filter(None, map(self._decode, islice(lines, count)))
 
     def _find(
         self, entries: Sequence[LedgerEntry], in_ledger: Container[str]

@@ -79,7 +79,7 @@ class CheckedRun(PartnerRun):
         calls_of_process: The calls of all such replays in this process.
     """
 
-    new_call = ""
+    new_call: CallKind | None = None
     calls_of_process: set[CallKind]
     _passed_over: Entry | None = None  # the saved call in whose place it has made another
 
@@ -99,7 +99,7 @@ class CheckedRun(PartnerRun):
         self._calls[kind] += 1
         is_extra_turn = kind in self._saved_turns and self._calls[kind] > self._saved_calls[kind]
         if is_extra_turn or kind not in self._kinds_of_group:
-            self.new_call = " ".join(kind)
+            self.new_call = kind
         elif self.scheduler.replay is not None and not self.scheduler.is_concurrent:
             journal = self.journal
             if journal.unreplayed and not (due := journal.entry(journal.issued + 1)).is_kind(*kind):
@@ -134,7 +134,7 @@ class CheckedRun(PartnerRun):
     def outcome(self) -> str | None:
         """Return how it has ended, or None if that says nothing about the agent."""
         if self.new_call:
-            return f"{replays.REQUEST} {digest_of(self.new_call)}"
+            return replays.outcome_of_new_call(self.new_call)
         if self.over or self.work is None or not self.work.done():
             return self._omission([_kind_of(self._passed_over)]) if self._passed_over else None
         reply = build_run_reply(self, *ending_of(self.work))
