@@ -291,7 +291,7 @@ class Job:
             rescore=rescore,
             goes_back=if_diverged == "go_back",
         )
-        self._base_model = BaseModelCheck(model_urls(model)[0], api_key)
+        self._base_model = BaseModelCheck(model_urls(model), api_key)
         self._settings = ControllerSettings(
             group_size=group_size,
             policy=POLICIES[on_error],

@@ -8,7 +8,7 @@ import pytest
 from quiesce import Job
 from quiesce.jobs.playing.same_weights import trainer_digest
 from tests.jobs.crashing import TASKS, crash, playing
-from tests.jobs.model import until
+from tests.jobs.model import Model, until
 from tests.jobs.support import options, tasks_of
 
 
@@ -52,6 +52,21 @@ async def test_a_step_waits_for_a_server_that_may_have_another_base_model(tmp_pa
         model.root = "org/b"
         await play
     assert model.repeated == {call for call in model.calls if call[1] < 2}
+
+
+async def test_any_replica_can_show_the_base_model(tmp_path, model):
+    model.root = "org/a"
+    with Model().running() as first:
+        first.root = "org/a"
+        settings = options(model.url) | {"model": [first.url, model.url]}
+        async with Job(tmp_path, **settings) as job:
+            await train(job, 1)
+        calls = first.calls.total() + model.calls.total()
+        first.root = "starting"
+        model.root = "org/b"
+        async with Job(tmp_path, **settings) as job:
+            await train(job, 1)
+    assert first.calls.total() + model.calls.total() == 2 * calls
 
 
 async def test_a_checkpoint_may_be_served_from_another_folder(tmp_path, model):

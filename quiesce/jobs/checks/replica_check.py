@@ -2,40 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from itertools import combinations
-from pathlib import PurePosixPath
 
-import httpx
-from attrs import field, frozen
-
+from quiesce.jobs.checks.model_listing import model_listings
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching.servers import model_urls
-from quiesce.jobs.workers.hosted_api import HostedApi
-from quiesce.jobs.workers.proxies import OutboundTransport
-from quiesce.servers.policy.model_servers import ModelServer
-from quiesce.servers.runs.retries import SEND_ONCE
 from quiesce.util.logs import logger
-from quiesce.util.secrets import redacted_url
 
 log = logger("quiesce.job")
 
 _ANY_SERVER = "A call may go to any server in `model`, whichever of them the agent names"
-
-
-@frozen
-class _Listing:
-    """The models of a server, without its LoRA adapters. `roots` are their folders or hub ids."""
-
-    url: str = field(repr=False)
-    names: frozenset[str]
-    roots: frozenset[str]
-
-    @property
-    def folders(self) -> set[str]:
-        """The last component of each name that is a path. Each node may have its own copy."""
-        return {PurePosixPath(name).name for name in self.names if "/" in name}
 
 
 async def check_replicas(model: str | Sequence[str], api_key: str | None) -> None:
@@ -43,10 +20,7 @@ async def check_replicas(model: str | Sequence[str], api_key: str | None) -> Non
     urls = list(dict.fromkeys(model_urls(model)))
     if len(urls) == 1:
         return
-    transport = HostedApi(OutboundTransport(), api_key)
-    headers = {SEND_ONCE: "yes"}
-    async with httpx.AsyncClient(transport=transport, headers=headers) as client:
-        listings = await asyncio.gather(*(_listing(client, url) for url in urls))
+    listings = await model_listings(urls, api_key)
     pairs = list(combinations([listing for listing in listings if listing.names], 2))
     for one, other in pairs:
         if one.names.isdisjoint(other.names) and one.folders.isdisjoint(other.folders):
@@ -67,13 +41,3 @@ async def check_replicas(model: str | Sequence[str], api_key: str | None) -> Non
                 _ANY_SERVER,
             )
             return
-
-
-async def _listing(client: httpx.AsyncClient, url: str) -> _Listing:
-    listed = await ModelServer(client, httpx.URL(url), None, may_be_router=False).models()
-    models = [model for model in listed if model.get("id") and not model.get("parent")]
-    return _Listing(
-        redacted_url(url),
-        names=frozenset(str(model["id"]) for model in models),
-        roots=frozenset(str(model["root"]) for model in models if model.get("root")),
-    )

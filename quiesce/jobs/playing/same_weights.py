@@ -6,19 +6,14 @@ import asyncio
 import contextlib
 import json
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
-import httpx
-
+from quiesce.jobs.checks.model_listing import model_listings
 from quiesce.jobs.launching.user_code import script_sources
 from quiesce.jobs.playing.side_rollouts import SideRollouts
 from quiesce.jobs.playing.steps import Steps
 from quiesce.jobs.playing.stream import Stream
-from quiesce.jobs.workers.hosted_api import HostedApi
-from quiesce.jobs.workers.proxies import OutboundTransport
 from quiesce.participants.gym.client.client import cancel_all
-from quiesce.servers.runs.retries import SEND_ONCE
-from quiesce.util.json_values import json_of, mapping, mappings
 from quiesce.util.jsontext import digest_of
 from quiesce.util.logs import logger
 
@@ -47,8 +42,8 @@ class BaseModelCheck:
 
     _comparing: asyncio.Task[None] | None = None
 
-    def __init__(self, url: str, api_key: str | None) -> None:
-        self._url = url
+    def __init__(self, urls: Sequence[str], api_key: str | None) -> None:
+        self._urls = urls
         self._api_key = api_key
 
     @contextlib.asynccontextmanager
@@ -57,7 +52,7 @@ class BaseModelCheck:
         has_samples = bool(rl.base_models and (rl.waiting_groups() or rl.side_batches))
 
         async def compare() -> None:
-            served = await _base_models(self._url, self._api_key)
+            served = await _base_models(self._urls, self._api_key)
             if has_samples and served and set(served).isdisjoint(rl.base_models):
                 rl.discards.forget_groups()
                 await source.redraw(rl.waiting_groups(), "the server has another base model")
@@ -82,17 +77,8 @@ class BaseModelCheck:
             self._comparing = None
 
 
-async def _base_models(url: str, api_key: str | None) -> list[str]:
-    """Wait until a model server answers, and return the digests of the `root`s that it lists."""
-    transport = HostedApi(OutboundTransport(), api_key)
-    async with httpx.AsyncClient(transport=transport, timeout=TIMEOUT_S) as client:
-        while True:
-            with contextlib.suppress(httpx.TransportError):
-                reply = await client.get(f"{url}/v1/models", headers={SEND_ONCE: "yes"})
-                if reply.status_code not in (502, 503, 504):
-                    break
-            await asyncio.sleep(POLL_S)
-    models = mappings(mapping(json_of(reply.content)).get("data"))
-    return sorted(
-        {digest_of(it["root"]) for it in models if it.get("root") and not it.get("parent")}
-    )
+async def _base_models(urls: Sequence[str], api_key: str | None) -> list[str]:
+    """Wait until any replica answers, and return the digests of the `root`s that they list."""
+    while not (listings := await model_listings(urls, api_key)):
+        await asyncio.sleep(POLL_S)
+    return sorted({digest_of(root) for listing in listings for root in listing.roots})
