@@ -699,12 +699,12 @@ class Job:
             side_rollouts = SideRollouts(source.rl, self._concurrency, source.row_check)
             stack.push_async_callback(side_rollouts.stop)
             await side_rollouts.start(self._step)
+            if not self._step:
+                await stack.enter_async_context(self._base_model.running(source, side_rollouts))
             if source.rl.restarts.is_restart:
                 restart = await source.rl.restarts.publish(source.rl.incarnation, self._step)
                 slow = await source.rl.slow_reasons(source.rl.ledger.unfinished_entries())
                 report_restart(runtime.root, restart, slow)
-            if not self._step:
-                await stack.enter_async_context(self._base_model.running(source, side_rollouts))
             await stack.enter_async_context(runtime.writing_ahead(engine, source.rl))
             async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices

@@ -7,6 +7,7 @@ import pytest
 
 from quiesce import Job
 from quiesce.jobs.playing.same_weights import trainer_digest
+from quiesce.monitoring.restarts import read_restarts
 from tests.jobs.crashing import TASKS, crash, playing
 from tests.jobs.model import Model, until
 from tests.jobs.support import options, tasks_of
@@ -52,6 +53,24 @@ async def test_a_step_waits_for_a_server_that_may_have_another_base_model(tmp_pa
         model.root = "org/b"
         await play
     assert model.repeated == {call for call in model.calls if call[1] < 2}
+
+
+async def test_all_accounts_count_the_samples_of_another_base_model(tmp_path, model, caplog):
+    model.root = "org/a"
+    async with new_job(tmp_path / "run", model) as job:
+        await train(job, 1)
+        model.holds = lambda _, turn: turn == 2
+        evaluation = asyncio.create_task(job.evaluate(tasks_of(2)))
+        await until(lambda: len(model.held) == len(tasks_of(2)))
+        await job.save()
+        folder = crash(tmp_path / "run")
+        evaluation.cancel()
+    model.root = "org/b"
+    async with new_job(folder, model):
+        [restart] = read_restarts(folder)
+    assert restart.totals()["turns_kept"] == 0
+    assert restart.totals()["calls_repeated"] == len(model.requests)
+    assert restart.describe() in caplog.text
 
 
 async def test_any_replica_can_show_the_base_model(tmp_path, model):

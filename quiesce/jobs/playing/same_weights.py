@@ -21,6 +21,8 @@ log = logger("quiesce.job")
 
 TIMEOUT_S = 10.0
 POLL_S = 1.0
+START_WAIT_S = 2.0
+OTHER_BASE_MODEL = "the server has another base model"
 
 
 def trainer_digest(fingerprint: object) -> str:
@@ -37,7 +39,7 @@ def trainer_digest(fingerprint: object) -> str:
 class BaseModelCheck:
     """Drops the saved samples of another base model, in a job that has no checkpoint yet.
 
-    The model server may start after the job does. So this waits for it in the background.
+    The model server may start after the job does. So this may wait for it in the background.
     """
 
     _comparing: asyncio.Task[None] | None = None
@@ -55,7 +57,9 @@ class BaseModelCheck:
             served = await _base_models(self._urls, self._api_key)
             if has_samples and served and set(served).isdisjoint(rl.base_models):
                 rl.discards.forget_groups()
-                await source.redraw(rl.waiting_groups(), "the server has another base model")
+                await source.redraw(rl.waiting_groups(), OTHER_BASE_MODEL)
+                for batch in rl.side_batches.values():
+                    rl.restarts.discard(batch.rollouts, OTHER_BASE_MODEL)
                 await sides.forget(up_to_step=None, keep=())
             if served and served != rl.base_models:
                 async with rl.mutation("draw"):  # Otherwise the log would find nothing new.
@@ -64,6 +68,8 @@ class BaseModelCheck:
         comparing = asyncio.create_task(compare())
         self._comparing = comparing if has_samples else None
         try:
+            if has_samples:  # The restart's line follows, and should count what is dropped.
+                await asyncio.wait([comparing], timeout=START_WAIT_S)
             yield
         finally:
             await cancel_all([comparing])
@@ -79,6 +85,7 @@ class BaseModelCheck:
 
 async def _base_models(urls: Sequence[str], api_key: str | None) -> list[str]:
     """Wait until any replica answers, and return the digests of the `root`s that they list."""
-    while not (listings := await model_listings(urls, api_key)):
+    while True:
+        if listings := await model_listings(urls, api_key):
+            return sorted({digest_of(root) for listing in listings for root in listing.roots})
         await asyncio.sleep(POLL_S)
-    return sorted({digest_of(root) for listing in listings for root in listing.roots})
