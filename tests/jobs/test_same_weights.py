@@ -10,7 +10,7 @@ from quiesce.jobs.playing.same_weights import trainer_digest
 from quiesce.monitoring.restarts import read_restarts
 from tests.jobs.crashing import TASKS, crash, playing
 from tests.jobs.model import Model, until
-from tests.jobs.support import options, tasks_of
+from tests.jobs.support import finish, options, python, tasks_of
 
 
 def new_job(folder, model, **more):
@@ -129,3 +129,49 @@ def test_the_default_fingerprint_is_the_script_and_its_arguments(tmp_path, monke
 
     assert digest("1", "1") == digest("1", "1")
     assert len({digest("1", "1"), digest("2", "1"), digest("1", "2"), digest("1", "1", "-x")}) == 4
+
+
+CONFIGURATIONS = """
+import argparse, dataclasses, functools, sys
+from quiesce.jobs.playing.same_weights import trainer_digest
+
+RATE = float(sys.argv[1])
+MODULES = {"q_proj", "k_proj", "v_proj", "o_proj", "up_proj", "down_proj"}
+
+def loss(clip): ...
+
+class Defaults:
+    rate = RATE
+
+class Plain:
+    def __init__(self):
+        self.rate = RATE
+
+@dataclasses.dataclass
+class Data:
+    rate: float
+    loss: object
+
+for config in (
+    Defaults(),
+    Plain(),
+    Data(RATE, loss),
+    argparse.Namespace(rate=RATE, modules=MODULES),
+    {"loss": functools.partial(loss, RATE)},
+):
+    print(trainer_digest(config))
+"""
+
+
+def test_a_fingerprint_depends_on_its_values_and_not_on_the_process(tmp_path):
+    (tmp_path / "train.py").write_text(CONFIGURATIONS)
+
+    def digests(rate, seed):
+        with python("train.py", rate, cwd=tmp_path, env={"PYTHONHASHSEED": seed}) as process:
+            code, out, err = finish(process)
+        assert code == 0, err
+        return out.split()
+
+    first = digests("0.1", "1")
+    assert digests("0.1", "2") == first
+    assert set(digests("0.2", "1")).isdisjoint(first)

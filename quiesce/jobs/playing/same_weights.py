@@ -4,9 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import inspect
 import json
 import sys
-from collections.abc import AsyncIterator, Sequence
+from argparse import Namespace
+from collections.abc import AsyncIterator, Mapping, Sequence
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import attrs
 
 from quiesce.jobs.checks.model_listing import model_listings
 from quiesce.jobs.launching.user_code import script_sources
@@ -30,10 +38,38 @@ def trainer_digest(fingerprint: object) -> str:
     if fingerprint is None:
         fingerprint = script_sources().digest(), sys.argv[1:]
     try:
-        text = json.dumps(fingerprint, sort_keys=True, default=repr)
-    except TypeError:  # JSON lacks such keys.
+        text = json.dumps(fingerprint, sort_keys=True, default=_content_of)
+    except (TypeError, ValueError, RecursionError):  # JSON lacks such keys, or it has a cycle.
         text = repr(fingerprint)
     return digest_of(text)
+
+
+def _content_of(value: Any) -> object:
+    """Describe what JSON lacks. A `repr` may have an address or an order of this process."""
+    if isinstance(value, set | frozenset):
+        return sorted(map(trainer_digest, ([member] for member in value)))
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, partial):
+        return value.func, value.args, value.keywords
+    if inspect.isfunction(value):
+        with contextlib.suppress(OSError, TypeError):
+            return inspect.getsource(value)
+        return value.__qualname__
+    kind: Any = type(value)
+    fields: Any = attrs.fields(kind) if attrs.has(kind) else ()
+    if fields := dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else fields:
+        return kind.__qualname__, {it.name: getattr(value, it.name) for it in fields if it.repr}
+    has_no_repr = kind.__repr__ is object.__repr__
+    if isinstance(value, Namespace | SimpleNamespace) or (
+        has_no_repr and hasattr(value, "__dict__")
+    ):
+        # A configuration may keep its defaults in its class.
+        names = (name for name in dir(value) if not name.startswith("_"))
+        members = {name: inspect.getattr_static(value, name) for name in names}
+        data = {name: it for name, it in members.items() if not hasattr(it, "__get__")}
+        return kind.__qualname__, data | vars(value)
+    return repr(value)
 
 
 class BaseModelCheck:
