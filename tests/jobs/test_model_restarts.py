@@ -299,6 +299,20 @@ def test_a_server_that_reports_another_version_has_restarted(tmp_path, server, r
     assert len(push.threads) == 2
 
 
+@pytest.mark.parametrize("reverted", [0, STEP - 1])
+def test_a_version_need_not_be_a_number_to_show_a_restart(tmp_path, server, reverted):
+    server.set(reports=True, prefix="step-")
+    with job_on(tmp_path, server) as job:
+        job.new_weights(Push(STEP, server))
+        job.evaluate(tasks(server))
+        server.set(weights=reverted)
+        assert tokens(job.play(STEP + 1, tasks(server))) == {(STEP, STEP)}
+        push = Push(STEP + 1, server)
+        job.new_weights(push)
+        assert tokens(job.play(STEP + 2, tasks(server))) == {(STEP + 1, STEP + 1)}
+    assert len(push.threads) == 1
+
+
 def test_a_trainer_may_number_its_pushes_itself(tmp_path, server):
     server.set(reports=True)
     with job_on(tmp_path, server) as job:

@@ -17,6 +17,7 @@ import httpx
 # busy: how many more resets of the cache fail. stale: whether it has what other weights computed.
 STATE = {"weights": 0, "reports": False, "drops": 0, "busy": 0, "stale": False, "chats": 0}
 STATE["stalls_after"] = math.inf  # Later chats never end.
+STATE["prefix"] = ""  # of the versions that it reports
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -49,7 +50,8 @@ class Handler(BaseHTTPRequestHandler):
         choice = {"index": 0, "message": message, "finish_reason": "stop", "token_ids": [token]}
         choice["logprobs"] = {"content": [{"token": "x", "logprob": -0.5}]}
         if STATE["reports"]:
-            choice["weight_versions"] = [{"version": str(token or "default"), "start": 0, "end": 1}]
+            version = f"{STATE['prefix']}{token}" if token else "default"
+            choice["weight_versions"] = [{"version": version, "start": 0, "end": 1}]
         self.reply({"choices": [choice], "prompt_token_ids": [1]})
 
     def reply(self, body):

@@ -22,6 +22,7 @@ from quiesce.util.reply import parse_unsigned
 log = logger("quiesce.gym.policy")
 
 AVOID_S = 30.0  # After this long, an unreachable model server may be tried again.
+UNNAMED = "default"  # the version that vLLM and SGLang report before their first update
 WATCH_EVERY_S = 1.0  # A model server takes longer than this to load its weights.
 
 
@@ -33,7 +34,8 @@ class _Replica:
         cause: Why it is outdated, if it is.
         is_used: Whether it is the policy server's own, or a rollout has moved to it.
         refusals: How many connections it has refused.
-        reported: The version number in its last reply that had a version.
+        reported: The version in its last reply that had one, which need not be a number.
+        has_reported: Whether that reply has followed the last push.
         agrees: Whether that was the trainer's version at the time.
     """
 
@@ -44,7 +46,8 @@ class _Replica:
     is_used: bool = False
     avoid_until_s: float = -math.inf
     refusals: int = 0
-    reported: int | None = None
+    reported: str = ""
+    has_reported: bool = False
     agrees: bool = True
 
     @property
@@ -143,9 +146,15 @@ class ModelReplicas:
         """
         replica = self._replicas[position]
         reported = parse_unsigned(name)
-        # Before their first update, vLLM and SGLang report "default".
-        has_reverted = replica.reported is not None if reported is None else reported < version
-        replica.reported = reported
+        if reported is not None:
+            has_reverted = reported < version
+        elif replica.reported in ("", name):
+            has_reverted = False
+        else:  # Only a push gives the weights another name, and none takes their name away.
+            had_number = parse_unsigned(replica.reported) is not None
+            has_reverted = replica.has_reported or had_number or name == UNNAMED
+        replica.reported = name
+        replica.has_reported = True
         replica.agrees = reported in (None, version)
         if has_reverted:
             self._fire(replica, "reverted")
@@ -190,6 +199,7 @@ class ModelReplicas:
             replica.agrees |= replica.is_outdated  # Its last report was about the lost weights.
             replica.lifecycle.fire("reset" if is_reset else "pushed")
             replica.cause = "missed"
+            replica.has_reported = False
             replica.avoid_until_s = -math.inf
 
     async def before_update(self) -> None:
