@@ -869,7 +869,9 @@ class Job:
             why = "the job goes back" if self._has_gone_back else "fresh_rollouts is set"
             await source.redraw(source.rl.waiting_groups(), why)
         await source.rl.start_doubtful_over(source.rl.ledger.unclaimed())
-        await self._experiment.adopt(source.rl)
+        if await self._experiment.adopt(source.rl):
+            why = "other results do not lead to the lost weights that have sampled them"
+            await source.redraw(await source.rl.groups_of_lost_weights(), why)
         if self._has_gone_back:
             await engine.save_in_turn()  # The next start could not tell that this one went back.
             await self._positions.remove_after(self._step)

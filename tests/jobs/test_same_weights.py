@@ -2,10 +2,12 @@
 
 import asyncio
 import sys
+from pathlib import Path
 
+import httpx
 import pytest
 
-from quiesce import Job
+from quiesce import BlockingJob, Job
 from quiesce.jobs.playing.same_weights import trainer_digest
 from quiesce.monitoring.restarts import read_restarts
 from tests.jobs.crashing import TASKS, crash, playing
@@ -115,6 +117,25 @@ async def test_only_the_same_trainer_gets_samples_of_lost_weights(tmp_path, mode
         assert await train(job, 3) == [False, is_same, is_same]
     repeated = {prompt.partition("/")[0] for prompt, _ in model.repeated}
     assert repeated == (set() if is_same else {it["name"] for it in tasks_of(2) + tasks_of(3)})
+
+
+def scored_by_file(task):
+    body = {"messages": [{"role": "user", "content": task["name"]}]}
+    httpx.post(f"{task['model']}/v1/chat/completions", json=body).raise_for_status()
+    return float(Path(task["reward"]).read_text())
+
+
+def test_other_rewards_do_not_lead_to_the_lost_weights(tmp_path, model):
+    for reward in (1, 2):
+        (tmp_path / "reward").write_text(str(reward))
+        with BlockingJob(tmp_path / "run", agent=scored_by_file, model=model.url) as job:
+            for step in (1, 2):
+                with job.new_weights():
+                    pass
+                task = {"name": f"s{step}", "model": model.url, "reward": f"{tmp_path}/reward"}
+                [[rollout]] = job.play(step, [task])
+                assert (rollout.reward, rollout.rolled_back) == (reward, False)
+    assert model.repeated == {("s2", 0)}
 
 
 def test_the_default_fingerprint_is_the_script_and_its_arguments(tmp_path, monkeypatch):

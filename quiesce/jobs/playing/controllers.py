@@ -981,10 +981,11 @@ class JobController(RlController):
             yield self.waiting_groups(), "max_turns has changed"
         if self.has_other_trainer:
             why = "a trainer with another fingerprint has sampled them on weights that are lost"
-            yield await self._with_lost_weights(self.waiting_groups()), why
+            yield await self.groups_of_lost_weights(), why
 
-    async def _with_lost_weights(self, groups: Sequence[str]) -> list[str]:
-        """Return those of the groups that have a turn from weights that a restore has lost."""
+    async def groups_of_lost_weights(self) -> list[str]:
+        """Return the waiting groups that have a turn from weights that a restore has lost."""
+        groups = self.waiting_groups()
         names = [entry.rollout_id for group in groups for entry in self.ledger.group(group)]
         calls = keys_by_rollout(await capture_keys(self.plane), names)
 

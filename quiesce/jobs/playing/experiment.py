@@ -67,27 +67,32 @@ class Experiment:
     rescore: Rescore = False
     goes_back: bool = False
 
-    async def adopt(self, rl: JobController) -> None:
-        """Bring the restored rollouts up to date. Call it before any is sent, claimed or logged."""
+    async def adopt(self, rl: JobController) -> bool:
+        """Bring the restored rollouts up to date. Call it before any is sent, claimed or logged.
+
+        Returns:
+            Whether a result has changed, or may, so that repeated steps lead to other weights.
+        """
         groups = _begun_groups(rl)
         if not groups:
-            return
+            return False
         change = "The code of the agent or of a tool has changed" if rl.has_other_code else ""
         if not change and (difference := await self.difference_in(rl, _histories(rl, groups))):
             change = f"The agent has changed: {difference}"
         if not (change or self.rescore):
-            return
+            return False
         update = _Update(self, rl, has_changed=bool(change))
         await update.apply(groups)
         if (counts := update.counts).total():
             log.warning(
-                "%s. Rescored %s, of which %d have another reward. Starting %d over%s.",
+                "%s. Rescored %s, of which %s have another reward. Starting %s over%s.",
                 change or "`rescore` is set",
                 counted(counts["rescored"], "saved rollout"),
-                counts["changed"],
-                counts["started over"],
+                f"{counts['changed']:,}",
+                f"{counts['started over']:,}",
                 "" if self.has_sandbox else ", with their logged replies for equal requests",
             )
+        return bool(counts["changed"] or counts["started over"])
 
     async def difference_in(
         self, rl: JobController, groups: AsyncIterator[Sequence[History]]
