@@ -43,7 +43,14 @@ EXTRAS = {
 EXAMPLES = sorted(
     f"examples/{path.parent.name}" for path in REPOSITORY.glob("examples/*/requirements.txt")
 )
-WITH_TORCH = ("tq", "examples/skyrl", "examples/tinker", "examples/trl", "examples/verl")
+WITH_TORCH = (
+    "tq",
+    "examples/skyrl",
+    "examples/textarena",
+    "examples/tinker",
+    "examples/trl",
+    "examples/verl",
+)
 WITH_OLDEST_PYTHON = ("examples/agents", "examples/verl")
 
 
