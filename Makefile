@@ -115,7 +115,7 @@ test-all: ## Run every case of every suite except test-vllm, test-latest and tes
 		test-environments test-libraries test-verifiers test-report \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
 		test-model-servers test-routers test-weight-updates test-vllm-release test-hosts test-cluster test-launchers \
-		test-nfs test-py315 soak $(THEN) \
+		test-vllm-trainer test-nfs test-py315 soak $(THEN) \
 	$(MAKE) --no-print-directory --keep-going test-programs test-terminal test-docker HARNESSES=all $(THEN) \
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7 $(END)
 
@@ -250,6 +250,9 @@ test-vllm: .venv/test $(GYM_VENV)/ready .venv-vllm/ready ## Kill and restore a j
 test-weight-updates: .venv/test .venv-vllm/sglang ## Test updates and interrupted replies on real vLLM
 	QUIESCE_MODEL_SERVERS=vllm $(ON_LOOPBACK) $(BIN)/pytest tests/vllm/test_weight_updates.py \
 		tests/vllm/test_token_mode.py tests/vllm/test_logprobs.py $(ARGS)
+
+test-vllm-trainer: .venv/test .venv-vllm/smollm ## Kill examples/textarena and its vLLM, and check every trained token
+	QUIESCE_MODEL_SERVERS=vllm $(ON_LOOPBACK) $(BIN)/pytest -s tests/textarena $(ARGS)
 
 # VLLM=vllm@0.36.0 tests that release instead of the pinned one.
 build/vllm/%/ready: tests/vllm/releases.py .venv-vllm/ready | .venv/test

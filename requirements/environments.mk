@@ -119,6 +119,11 @@ $(@D)/bin/python tests/model_servers/programs/reasoning_model.py $(@D)/model $(@
 endef
 .venv-trl/ready .venv-vllm/ready: examples/trl/model.py $(wildcard tests/model_servers/programs/reasoning_*)
 
+.venv-vllm/smollm: .venv-vllm/ready
+	HF_HUB_DISABLE_TELEMETRY=1 $(@D)/bin/hf download --quiet HuggingFaceTB/SmolLM2-135M-Instruct \
+		--include '*.json' --include '*.safetensors' --include '*.txt'
+	touch $@
+
 .venv-vllm/sglang: requirements/sglang.txt .venv-vllm/ready
 	$(INSTALL) -r $<
 	touch $@

@@ -162,6 +162,15 @@ STEPS = (
         paths="quiesce/servers/policy/tokens/* tests/vllm/* requirements/vllm.txt",
     ),
     Step(
+        "test-vllm-trainer",
+        SLOW,
+        480,
+        skips="",
+        paths="quiesce/jobs/lifecycle/weights.py quiesce/servers/policy/model_servers.py "
+        "quiesce/servers/policy/updates.py tests/textarena/* examples/textarena/* "
+        "requirements/vllm.txt",
+    ),
+    Step(
         "test-routers",
         SLOW,
         150,

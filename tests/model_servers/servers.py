@@ -30,6 +30,13 @@ ENVIRONMENT = {
     "PYTHONPATH": str(REPOSITORY),
     "TORCHDYNAMO_DISABLE": "1",  # Dynamo would compile C++ on the first request for logprobs.
 }
+CPU_VLLM = {
+    "GLOO_SOCKET_IFNAME": "lo",
+    "VLLM_CPU_KVCACHE_SPACE": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_HOST_IP": HOST,
+    "VLLM_NO_USAGE_STATS": "1",
+}
 
 
 def chosen() -> list[str]:
@@ -68,7 +75,7 @@ class Servers(contextlib.ExitStack):
 
     def kill(self, name: str) -> None:
         """Send SIGKILL to all processes of a server. The next request for it starts a new one."""
-        del self._ports[name]
+        self._ports.pop(name, None)
         os.killpg(self._pids.pop(name), signal.SIGKILL)
 
     def _program(self, name: str, port: int) -> Program:
@@ -143,14 +150,7 @@ def _vllm(port: int, max_tokens: int) -> Program:
         # vLLM's CPU attention needs a head size of 32. The weight matrices are unchanged.
         '--hf-overrides={"num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 32}',
     ]
-    env = {
-        "GLOO_SOCKET_IFNAME": "lo",
-        "VLLM_CPU_KVCACHE_SPACE": "1",
-        "VLLM_CPU_OMP_THREADS_BIND": "nobind",
-        "VLLM_HOST_IP": HOST,
-        "VLLM_NO_USAGE_STATS": "1",
-    }
-    return Program(f"{PROGRAMS}.vllm_server", arguments, env, WITH_TORCH)
+    return Program(f"{PROGRAMS}.vllm_server", arguments, CPU_VLLM, WITH_TORCH)
 
 
 def vllm_for_training(port: int) -> Program:
