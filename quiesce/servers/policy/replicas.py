@@ -166,7 +166,7 @@ class ModelReplicas:
             raise Refused(
                 wire.UNREACHABLE,
                 f"It may lack the current weights, because {replica.upstream.name} "
-                f"{weights.CAUSES[replica.cause]}. It gets no calls until the next weight update.",
+                f"{weights.CAUSES[replica.cause]}. It gets no calls until it has them.",
             )
 
     def _best_remaining(self, rollout_id: str, current: int) -> int:
