@@ -6,7 +6,7 @@ import copyreg
 import inspect
 import io
 import pickle
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from types import FunctionType
 from typing import Any
 
@@ -18,6 +18,7 @@ from quiesce.storage.upgrade import moved
 
 Named = Mapping[str, object]
 _MAX_COMPARED = 10_000_000  # objects
+_MEMOIZE_NEXT = pickle.NONE + pickle.BINPERSID + pickle.MEMOIZE + pickle.POP
 
 
 class _Pickler(pickle.Pickler):
@@ -44,9 +45,13 @@ class _Pickler(pickle.Pickler):
 class _Unpickler(moved.Unpickler):
     """An unpickler that resolves names to the live objects in `outside`."""
 
-    def __init__(self, data: bytes, outside: Named) -> None:
-        super().__init__(io.BytesIO(data))
+    def __init__(self, data: bytes, outside: Named, shared: Sequence[Any]) -> None:
+        super().__init__(io.BytesIO(_MEMOIZE_NEXT * len(shared) + data))
         self._outside = outside
+        self._shared = iter(shared)
+
+    def persistent_load(self, _: Any) -> Any:
+        return next(self._shared)
 
     def find_class(self, module: str, name: str) -> Any:
         """Look up a global, resolving references by name to the live outside objects."""
@@ -57,7 +62,11 @@ class _Unpickler(moved.Unpickler):
 
 
 def dumps(
-    value: Any, outside: Named, seen: list[Any] | None = None, ids: set[int] | None = None
+    value: Any,
+    outside: Named,
+    seen: list[Any] | None = None,
+    ids: set[int] | None = None,
+    shared: Sequence[Any] = (),
 ) -> bytes:
     """Pickle a value.
 
@@ -65,17 +74,24 @@ def dumps(
         outside: Objects that are not copied. References to them are saved by name.
         seen: Receives every instance in the pickle, except for Python's own containers and scalars.
         ids: Receives the id of every mutable object in the pickle, and of some others.
+        shared: More objects that are not copied. `loads` needs theirs in the same order.
     """
     pickler = _Pickler(out := io.BytesIO(), outside, [] if seen is None else seen)
+    pickler.memo = memo_of(shared)
     pickler.dump(value)
     if ids is not None:
         ids.update(pickler.memo.copy())
     return out.getvalue()
 
 
-def loads(data: bytes, outside: Named) -> Any:
+def memo_of(objects: Sequence[Any]) -> dict[int, tuple[int, Any]]:
+    """Return the memo of a pickler that has written these objects, and so only refers to them."""
+    return {id(obj): (at, obj) for at, obj in enumerate(objects)}
+
+
+def loads(data: bytes, outside: Named, shared: Sequence[Any] = ()) -> Any:
     """Unpickle data from `dumps`, resolving references by name to the objects in `outside`."""
-    return _Unpickler(data, outside).load()
+    return _Unpickler(data, outside, shared).load()
 
 
 def are_equal(first: Any, second: Any, outside: Named) -> bool:
@@ -127,26 +143,12 @@ class Holder:
         """
         state, outside = None, self.outside()
         try:
-            state = self._state()
+            state = self.state()
             return dumps(state, outside, seen, ids)
         except Exception as error:
             parts = state if isinstance(state, dict) else {}
             name = next((name for name in parts if not _pickles(parts[name], outside)), "its state")
             raise ValueError(f"{name!r} cannot be pickled ({error})") from error
-
-    def export_with(self, reply: Any, places: Iterable[Any]) -> bytes:
-        """Pickle the state together with a reply, preserving the objects that they share.
-
-        `places` says which of those objects the session already had before the call.
-        """
-        return dumps((self._state(), reply, *places), self.outside())
-
-    def put_back(self, data: bytes, *, has_reply: bool = False) -> tuple[Any, list[Any]]:
-        """Load a state, and return the reply and the places that were exported with it, if any."""
-        loaded = loads(data, self.outside())
-        state, reply, *places = loaded if has_reply else (loaded, None)
-        self._set_state(state)
-        return reply, places
 
     def parts(self) -> dict[str, Any]:
         """Return the items of a dict, or the attributes of an object."""
@@ -184,7 +186,7 @@ class Holder:
         is_custom = libraries.has_custom_pickling(kind)
         return sorted_attributes(obj, self.leave_out) if is_custom else None
 
-    def _set_state(self, state: Any) -> None:
+    def set_state(self, state: Any) -> None:
         """Load an unpickled state into the object, keeping its excluded attributes."""
         obj, excluded = self.target, self.left_out()
         if hasattr(obj, "__setstate__"):
@@ -194,25 +196,12 @@ class Holder:
             self.set_parts(state | excluded)
             return
         else:
-            for name in self._state().keys() - state.keys():
+            for name in self.state().keys() - state.keys():
                 object.__delattr__(obj, name)
         for name, value in (state | excluded).items():
             object.__setattr__(obj, name, value)
 
-    def mutable_parts(self) -> dict[int, str]:
-        """Return the names of the mutable attributes, keyed by the id of their value.
-
-        A class with its own `__getstate__` is trusted to handle what it shares, and reports none.
-        """
-        kind: Any = type(self.target)
-        has_codec = kind.__getstate__ is not object.__getstate__
-        return {
-            id(part): name
-            for name, part in ({} if has_codec else self._state()).items()
-            if not libraries.is_constant(part)
-        }
-
-    def _state(self) -> Any:
+    def state(self) -> Any:
         """Return the state to pickle, without the attributes named in `leave_out`."""
         state = self.target if isinstance(self.target, dict) else self.target.__getstate__()
         if not hasattr(self.target, "__setstate__"):

@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 import threading
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
-from attrs import evolve, frozen
+from attrs import evolve, field, frozen
 
 from quiesce.participants.local import libraries, pickles
 from quiesce.participants.local.history import (
@@ -24,7 +24,8 @@ from quiesce.participants.local.history import (
     session_entry,
 )
 from quiesce.participants.local.pickles import Named
-from quiesce.participants.local.states import Export, StateExporter, Untrusted
+from quiesce.participants.local.sharing import Untrusted
+from quiesce.participants.local.states import Export, StateExporter
 from quiesce.storage.journal import binary_deltas
 from quiesce.storage.journal.credentials import recorded_body
 from quiesce.storage.journal.deltas import Patch, Patcher, without_excerpts
@@ -269,12 +270,14 @@ class SessionCall:
         is_compared: The signature covers all arguments. If it does not, the others are assumed
             unchanged until a new model reply may have changed them.
         request: Its JSON arguments by name, for people to read.
+        values: Its arguments by name.
     """
 
     signature: str
     arguments: str
     is_compared: bool
     request: bytes
+    values: Mapping[str, Any] = field(eq=False, repr=False)
 
     @property
     def method(self) -> str:
@@ -383,7 +386,7 @@ class LiveSession:
             try:
                 if not has_same_data:
                     raise Untrusted(f"{self._method(call)} has other arguments than were saved")
-                return self._skip()
+                return self._skip(call)
             except Untrusted as reason:
                 self._distrust(str(reason))
         if self._export is not None:  # calls were skipped, and their state is not loaded yet
@@ -395,7 +398,7 @@ class LiveSession:
         self._expected[len(self._begun)] = self._last_reply
         return None
 
-    def _skip(self) -> Outcome:
+    def _skip(self, call: SessionCall) -> Outcome:
         """Return the next saved outcome without making the call, and load the state after the call.
 
         For concurrent calls, only the state after all of them was saved. That state is verified at
@@ -405,13 +408,10 @@ class LiveSession:
         is_first, is_last = self._export is None, saved.calls == self._calls
         if self._export is None:
             self._last_state = binary_deltas.decode(saved.delta, self._last_state)
-            self._export = Export(
-                self._last_state, saved.fingerprint, saved.has_reply, saved.untouched,
-                saved.replaced,
-            )  # fmt: skip
+            self._export = Export(self._last_state, saved.fingerprint, saved.has_reply)
         try:
             if is_last or (is_first and not self._state.is_declared_complete):
-                reply = self._state.restore(self._export, only_verify=not is_last)
+                reply = self._state.restore(self._export, call.values, only_verify=not is_last)
         except Untrusted:
             if is_first:
                 self._export = None
@@ -431,7 +431,10 @@ class LiveSession:
         self._run.before_real_call(self.name, call.method, call.request, rerun=rerun)
         self._has_made_calls = True
         if not self._begun and not self.rerun:
-            self._state.begin_calls()
+            try:
+                self._state.begin_calls()
+            except Exception as error:  # noqa: BLE001  user classes may raise anything
+                self._distrust(f"it cannot be read ({error!r})")
         self._begun.append((call, self._run.elapsed_ms()))
         return len(self._begun) - 1
 
@@ -462,7 +465,7 @@ class LiveSession:
         self._replies[number] = _SessionReply(pickled, outcome.raised, self._run.elapsed_ms())
         if len(self._replies) == len(self._begun):
             is_last = number == len(self._begun) - 1 and not outcome.raised
-            self._save(outcome.value if is_last else None)
+            self._save(outcome if is_last else Outcome(None))
 
     def note_changed_argument(self, name: str) -> None:
         """Note that a method mutated its argument `name`, which skipping the call would not do.
@@ -496,10 +499,10 @@ class LiveSession:
                 f"repeated. It was repeated because {self.rerun}"
             )
 
-    def _save(self, last_reply: Any) -> None:
+    def _save(self, last: Outcome) -> None:
         """Queue the newly finished calls and the environment's state for the rollout's history.
 
-        `last_reply` is the last call's result, which may share objects with that state.
+        `last` has the last call's result, which may share objects with that state.
         """
         calls = []
         for number, (call, began_ms) in enumerate(self._begun):
@@ -509,40 +512,24 @@ class LiveSession:
                 reply, self._last_reply = delta.as_reply(raised=ended.raised), ended.pickled
                 entry = session_entry(0, self.name, call.signature, call.arguments, reply)
                 calls.append(NewCall(entry, call.request, began_ms, ended.ended_ms))
-        self._begun, self._replies, self._expected = [], {}, {}
         self._calls += len(calls)
-        states = () if self.rerun else self._exported(last_reply)
+        # A state after several calls is verified at the first, which has other arguments.
+        arguments = self._begun[0][0].values if len(self._begun) == 1 else {}
+        self._begun = []
+        self._replies = {}
+        self._expected = {}
+        states = () if self.rerun else self._exported(last, arguments)
         self._run.append(calls, self.name, SessionStates(states, self.rerun))
 
-    def _exported(self, last_reply: Any) -> tuple[SessionState, ...]:
+    def _exported(self, last: Outcome, arguments: Mapping[str, Any]) -> tuple[SessionState, ...]:
         """Return the current state as a delta, or an empty tuple if it cannot be saved."""
         try:
-            self._check_that_nothing_is_shared()
-            export = self._state.export(last_reply)
+            export = self._state.export(last, arguments)
         except Exception as reason:  # noqa: BLE001  user classes may raise anything
             self._distrust(str(reason))
             return ()
         delta, self._last_state = binary_deltas.encode(export.data, self._last_state), export.data
-        return (
-            SessionState(
-                self._calls, delta, export.fingerprint, export.has_reply, export.untouched,
-                export.replaced,
-            ),
-        )  # fmt: skip
-
-    def _check_that_nothing_is_shared(self) -> None:
-        """Raise `Untrusted` if another session shares a mutable attribute with this one.
-
-        A restore would give each session its own copy.
-        """
-        others = [other for other in list(self._run.sessions.values()) if other is not self]
-        mine = self.holder.mutable_parts() if others else {}
-        for other in others:
-            if shared := mine.keys() & other.holder.mutable_parts().keys():
-                reason = f"{mine[shared.pop()]!r} is shared with another session"
-                other._distrust(reason)
-                self._run.append([], other.name, SessionStates(rerun=reason))
-                raise Untrusted(reason)
+        return (SessionState(self._calls, delta, export.fingerprint, export.has_reply),)
 
     def _distrust(self, reason: str) -> None:
         """Stop saving this session's state, so that a restore makes its calls again."""

@@ -184,9 +184,7 @@ class Declaration:
         names = ("__init__", *self.methods) if self.leave_out else ()
         signatures = [inspect.signature(getattr(type(instance), name)) for name in names]
         parameters = {name for signature in signatures for name in signature.parameters}
-        return StateExporter(
-            Holder(holder, self.leave_out), outside, parameters, is_loops_own=holder is not instance
-        )
+        return StateExporter(Holder(holder, self.leave_out), outside, parameters, instance)
 
 
 @define
@@ -297,7 +295,7 @@ class Method:
         data = digest(arguments.digests, "arguments") if arguments.digests else ""
         # The loop may write its action into a holder that it passes, and that is not compared.
         is_compared = holder is instance and None not in arguments.as_json.values()
-        call = SessionCall(key, data, is_compared, arguments.as_request())
+        call = SessionCall(key, data, is_compared, arguments.as_request(), arguments.values)
         return _Call(active, session, call, arguments, session.replayed(call))
 
     def arguments(self, args: Any, kwargs: Any, holder: object) -> Arguments:

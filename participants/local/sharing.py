@@ -1,323 +1,430 @@
-"""Keeps the objects that a session shares with other code shared across a restore.
+"""Saves a session so that each object that it shares with other code stays the same object.
 
-Loading a pickle replaces every object in a session with a copy, while the agent loop and other
-sessions still refer to the originals. This module puts the originals back, or reports that it
-cannot.
+There is one rule: a load replaces only what the session alone refers to. Any other object is stored
+by name, which is its place in the state before the call, in the call's arguments, or in the code.
+If it has no name, or the call changes it without returning it, the state is not saved.
 """
 
 from __future__ import annotations
 
-import gc
-import os
-import sys
-import threading
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, MutableSequence
-from contextlib import contextmanager
+import copy
+import io
+import pickle
+from collections.abc import Collection, Iterator, Mapping, MutableSequence
+from contextlib import suppress
 from types import FrameType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, Protocol
 
-from attrs import define, field
+import msgspec
+from attrs import frozen
 
-from quiesce.participants.local import libraries, pickles
-from quiesce.participants.local.fingerprints import SCALARS, attributes
+from quiesce.participants.local import libraries, pickles, references, set_layouts
+from quiesce.participants.local.fingerprints import attributes
 from quiesce.participants.local.pickles import Holder
+from quiesce.participants.local.references import Name, Names, Walk
 
-# The keys that lead from a session to an object in it, such as ("state", "messages").
-Place = tuple[Any, ...]
-
-_REPLY_DEPTH = 3  # as in `(observation, reward, {"board": board})`
-_PLACE_DEPTH = 2  # how deep `objects_by_place` looks
-_LONG_LIST = 64  # items; a longer list is judged by its first and last one
-_CODE = (type, ModuleType, FunctionType)
-_MAX_LOAN_WAIT_S = 5.0  # After that, a restore may needlessly repeat its calls, but cannot hang.
-
-# Each open block of `thread_frames` holds one of these locks.
-_loans: set[threading.Lock] = set()
-os.register_at_fork(after_in_child=_loans.clear)
+_Objects = dict[int, Any]  # by id
 
 
-class Separated(Exception):
-    """Other code would be left with an outdated object. The argument is its attribute's name."""
+class Untrusted(Exception):
+    """The state may be incomplete, so the session's calls must run again. The message says why."""
 
 
-def mutable_ids(reply: Any) -> set[int]:
-    """Return the ids of the mutable objects in a reply, including itself, to a limited depth."""
-    found, level = set[int](), [reply]
-    for _ in range(_REPLY_DEPTH + 1):
-        found.update(id(obj) for obj in level if _is_mutable(obj))
-        level = [part for obj in level for part in _parts(obj).values()]
-    return found
+class Returned(Protocol):
+    """Holds a call's result. A variable with the result itself would look like other code's."""
+
+    @property
+    def value(self) -> Any: ...
 
 
-def objects_by_place(holder: Holder) -> dict[Place, Any]:
-    """Return a session's attributes and their direct parts, except for scalars."""
-    top = _without_scalars(holder.parts().items())
-    found: dict[Place, Any] = {(name,): obj for name, obj in top.items()}
-    for name in top.keys() - set(holder.leave_out):
-        found.update(((name, key), part) for key, part in _parts(top[name]).items())
-    return found
-
-
-def name_of(place: Place) -> str:
-    """Return a name such as "state.messages". All keys that are not text have the name "*"."""
-    return ".".join(key if isinstance(key, str) else "*" for key in place)
-
-
-def reconnect(
-    holder: Holder,
-    before: dict[str, Any],
-    reply: Any,
-    *,
-    returned_places: Collection[Place],
-    replaced: Collection[str],
-    untouched: Collection[str],
-) -> Any:
-    """After a state is loaded, put back the objects that other code refers to.
-
-    Args:
-        before: The attributes that the load has replaced with copies.
-        reply: The call's result, if it was pickled together with the state.
-        returned_places: The places of the objects that the call returned without replacing them.
-            Their originals are updated in place, as the call would have done.
-        replaced: The names of the places at which the call put another object, even if equal.
-        untouched: Attributes that only the loop changes, such as its timings. They may differ.
-
-    Returns:
-        The reply, with those originals in place of their copies.
-
-    Raises:
-        Separated: An original cannot be put back. None of the originals has been changed then.
-    """
-    outside = holder.outside()
-    if not (shared := _referred_to_by_other_code(before, outside.values())):
-        return reply
-    plan, in_reply, after = _Plan(), mutable_ids(reply), holder.parts()
-    pending: list[tuple[Place, Any, Any]] = [
-        ((name,), before[name], after[name]) for name in before.keys() & after.keys()
-    ]
-    visited = set[tuple[int, int]]()
-    while pending:
-        place, original, copy = pending.pop()
-        if original is copy or (id(original), id(copy)) in visited:
-            continue
-        visited.add((id(original), id(copy)))
-        if id(original) in shared:
-            if place not in returned_places and _is_new(place, copy, in_reply):
-                continue
-            # An equal object is never written to, because other rollouts may be reading it.
-            if name_of(place) not in replaced and pickles.are_equal(original, copy, outside):
-                plan.keep(place[0], original, copy)
-                continue
-            if place in returned_places and _can_update(original, copy):
-                plan.update(place[0], original, copy)
-            elif place[0] not in untouched:
-                raise Separated(place[0])
-        pending += [((*place, key), *pair) for key, pair in _pairs(original, copy)]
-    return plan.apply(holder, reply) if plan.originals else reply
-
-
-def _is_new(place: Place, copy: Any, in_reply: Collection[int]) -> bool:
-    """Return whether the call created this object, given that `place` is not a returned place."""
-    return id(copy) in in_reply and len(place) <= _PLACE_DEPTH
-
-
-@define
-class _Plan:
-    """The originals that replace their copies.
+class _Saved(msgspec.Struct, array_like=True):
+    """A state as it is stored.
 
     Attributes:
-        originals: By the id of its copy, each original, the copy, and its attribute's name.
-        outdated: The originals that must first receive the content of their copies.
+        state: The pickle of the state, the result, the new contents of the returned objects that
+            the call has changed, and the layouts of sets. Without `named`, it has only the state.
+        named: The pickle of the names of the shared objects, and of copies of the changed ones.
+        copies: The pickle of the others. It shows whether a restore has found the same objects.
     """
 
-    originals: dict[int, tuple[Any, Any, str]] = field(factory=dict)
-    outdated: list[tuple[Any, Any]] = field(factory=list)
-
-    def keep(self, name: str, original: Any, copy: Any) -> None:
-        """Replace `copy` and all its parts with those of the equal `original`."""
-        pending = [(original, copy)]
-        while pending:
-            original, copy = pending.pop()
-            if original is not copy and id(copy) not in self.originals:
-                if _is_mutable(original):
-                    self.originals[id(copy)] = original, copy, name
-                pending += [pair for _, pair in _pairs(original, copy)]
-
-    def update(self, name: str, original: Any, copy: Any) -> None:
-        """Replace `copy` with `original`, which gets its content."""
-        self.originals[id(copy)] = original, copy, name
-        self.outdated.append((original, copy))
-
-    def apply(self, holder: Holder, reply: Any) -> Any:
-        """Replace the copies in the session and in the reply, and return the reply."""
-        finished = [*holder.outside().values(), *(found[0] for found in self.originals.values())]
-        parts, replies = holder.parts(), [reply]
-        roots = [parts, replies, *(copy for _, copy in self.outdated)]
-        for obj in _reachable(roots, finished):
-            for key, part in _parts(obj).items():
-                if not isinstance(obj, tuple) and (new := self._replaced(part)) is not part:
-                    _set_part(obj, key, new)
-        # A set, a dict's key or an object of a library may still refer to a copy.
-        for obj in _reachable(roots, finished):
-            for part in _referents(obj):
-                if id(part) in self.originals:
-                    raise Separated(self.originals[id(part)][2])
-        for original, copy in self.outdated:
-            _update(original, copy)
-        holder.set_parts(parts)
-        return replies[0]
-
-    def _replaced(self, obj: Any) -> Any:
-        """Return the object's original. A tuple is rebuilt if it contains a copy."""
-        if id(obj) in self.originals:
-            return self.originals[id(obj)][0]
-        if isinstance(obj, tuple) and _parts(obj):
-            items = [self._replaced(item) for item in obj]
-            is_plain = type(obj) is tuple or hasattr(obj, "_make")
-            if is_plain and any(new is not old for new, old in zip(items, obj, strict=True)):
-                return tuple.__new__(type(obj), items)
-        return obj
+    state: bytes
+    named: bytes | None = None
+    copies: bytes = b""
 
 
-# -- reading and changing objects of any kind ----------------------------------------------------
+@frozen
+class Plan:
+    """What a pickle of the state needs besides the state.
 
-
-def _is_mutable(obj: Any) -> bool:
-    return type(obj) in (dict, list) or not libraries.is_constant(obj)
-
-
-def _is_scalar_list(obj: Any) -> bool:
-    """Return whether this looks like a list of token ids. Reading every item would be slow."""
-    return type(obj) is list and len(obj) > _LONG_LIST and {type(obj[0]), type(obj[-1])} <= SCALARS
-
-
-def _without_scalars(items: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
-    return {key: part for key, part in items if type(part) not in SCALARS}
-
-
-def _parts(obj: Any) -> dict[Any, Any]:
-    """Return a container's items or an instance's attributes, except for scalars."""
-    if isinstance(obj, dict):
-        return _without_scalars(obj.items())
-    if isinstance(obj, tuple | list):
-        return {} if _is_scalar_list(obj) else _without_scalars(enumerate(obj))
-    if libraries.is_library(type(obj)) or isinstance(obj, type):
-        return {}
-    return _without_scalars(attributes(obj).items())
-
-
-def _pairs(original: Any, copy: Any) -> list[tuple[Any, tuple[Any, Any]]]:
-    """Return the parts that both objects have under the same key."""
-    # In a list that has lost items, an index no longer names the same one.
-    if type(original) is not type(copy) or (isinstance(copy, list) and len(copy) < len(original)):
-        return []
-    copies = _parts(copy)
-    return [(key, (part, copies[key])) for key, part in _parts(original).items() if key in copies]
-
-
-def _set_part(obj: Any, key: Any, part: Any) -> None:
-    if isinstance(obj, dict | list):
-        obj[key] = part
-    else:
-        object.__setattr__(obj, key, part)
-
-
-def _can_update(original: Any, copy: Any) -> bool:
-    """Return whether `_update` can give `original` the content of `copy`."""
-    kind = type(original)
-    if kind is not type(copy):
-        return False
-    if _is_array(original):
-        return original.flags.writeable and (original.shape, original.dtype) == (
-            copy.shape, copy.dtype
-        )  # fmt: skip
-    if libraries.is_library(kind):
-        return isinstance(original, dict | set | MutableSequence)
-    return not (libraries.is_native(kind) or isinstance(original, dict | set | list))
-
-
-def _update(original: Any, copy: Any) -> None:
-    if _is_array(original):
-        original[...] = copy
-    elif libraries.is_library(type(original)):
-        original.clear()
-        (original.update if isinstance(original, dict | set) else original.extend)(copy)
-    else:
-        Holder(original, ()).set_parts(attributes(copy))
-
-
-def _is_array(obj: Any) -> bool:
-    return type(obj) is getattr(sys.modules.get("numpy"), "ndarray", None)
-
-
-# -- finding references --------------------------------------------------------------------------
-
-
-@contextmanager
-def thread_frames() -> Iterator[dict[int, FrameType]]:
-    """Lend the innermost frame of each thread, by the thread's id, for the length of the block.
-
-    A frame keeps its variables alive after its function has returned. So whoever holds one would
-    otherwise look like other code that refers to a session's objects.
+    Attributes:
+        names: The shared objects with their names, those in `changed` first.
+        changed: The shared objects that the call has changed and returned.
+        has_reply: Whether a copy of the result alone would differ from the result.
     """
-    frames: dict[int, FrameType] = {}
-    with (loan := threading.Lock()):
+
+    names: list[tuple[Name, Any]]
+    changed: list[Any]
+    layouts: list[tuple[Any, set_layouts.Layout]]
+    has_reply: bool
+
+
+@frozen
+class Loaded:
+    """An unpickled state that is not yet the session's."""
+
+    state: Any
+    reply: Any = None
+    contents: Collection[tuple[Any, Any]] = ()
+    layouts: Collection[tuple[Any, set_layouts.Layout]] = ()
+
+    def update_shared(self) -> Loaded:
+        """Change the shared objects as the call did, and return what undoes that."""
+        before = [(obj, _contents(obj)) for obj, _ in self.contents]
+        layouts = [(obj, set_layouts.layout_of(obj)) for obj, _ in before if isinstance(obj, set)]
+        for obj, contents in self.contents:
+            _fill(obj, contents)
+        return Loaded(None, None, before, [(obj, it) for obj, it in layouts if it is not None])
+
+    def arrange_sets(self) -> None:
+        if not all(set_layouts.arrange(*each) for each in self.layouts):
+            raise Untrusted("one of its sets has another order after a load")
+
+
+class SharedObjects:
+    """Tracks what one session shares with other code, from before a call until its export.
+
+    Args:
+        instance: The object whose methods are called. With `session=`, it is not the holder.
+    """
+
+    def __init__(self, holder: Holder, instance: object) -> None:
+        self._holder = holder
+        self._instance = instance
+        self._objects: _Objects = {}
+        self._names: dict[int, Name] = {}
+        self._snapshots: dict[int, bytes] = {}
+
+    def begin_call(self) -> None:
+        """Note the shared objects, with their names and contents."""
+        self._objects = {}
+        self._objects, kinds = self._shared_now()
+        self._snapshots = _snapshots(self._objects, self._holder)
+        data = {n: obj for n, obj in self._objects.items() if type(obj) is not FunctionType}
+        self._names = Names(self._roots({})).in_code(data, kinds)
+        self._names |= self._places(data.keys() - self._names.keys())
+
+    def _shared_now(self) -> tuple[_Objects, set[type]]:
+        """Return the shared objects, with those of their parts that have several references."""
+        stops = _ids(self._holder.outside())
+        walk = Walk(stops).below([self._holder.target])
+        shared = {number: walk.found[number] for number in walk.shared() - stops}
+        # A function in the state is a callback, which can change what its variables refer to.
+        variables = map(references.variables_of, walk.functions)
+        shared |= Walk(stops | shared.keys()).below([*shared.values(), *variables]).found
+        objects = {
+            number: obj
+            for number, obj in shared.items()
+            if number not in stops and not references.is_value(obj)
+        }
+        return objects | {id(function): function for function in walk.functions}, walk.kinds
+
+    def _places(self, wanted: Collection[int]) -> dict[int, Name]:
+        stops = {id(self._holder.target), *self._names}
+        return references.names_below([(("state",), self._holder.parts())], wanted, stops)
+
+    def _roots(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        return {"class": type(self._instance), "instance": self._instance, "arguments": arguments}
+
+    # -- saving ----------------------------------------------------------------------------------
+
+    def plan(self, returned: Returned, arguments: Mapping[str, Any]) -> Plan:
+        """Decide how to store the state that the call has left.
+
+        Raises:
+            Untrusted: A load would separate the session from an object that it shares.
+        """
         try:
-            _loans.add(loan)
-            frames = sys._current_frames()
-            yield frames
+            now = _snapshots(self._objects, self._holder)
+            changed = {n for n, before in self._snapshots.items() if now.get(n) != before}
+            plan, problem = self._try(returned, arguments, changed, None)
+            for generation in (1, 2):
+                if problem:
+                    del plan
+                    finished = references.finished_work(generation)
+                    plan, problem = self._try(returned, arguments, changed, finished)
+                    del finished
+            if problem:
+                raise Untrusted(problem)
+            return plan
         finally:
-            frames.clear()  # It is in a cycle with the frame of this function.
-            _loans.discard(loan)
+            self._objects = {}
+            self._names = {}
+            self._snapshots = {}
+
+    def plan_of_constants(self) -> Plan:
+        """Decide how to store a state that will be loaded at a later point of the same run."""
+        objects, kinds = self._shared_now()
+        names = Names(self._roots({})).in_code(objects, kinds)
+        return Plan([(name, objects[n]) for n, name in names.items()], [], [], has_reply=False)
+
+    def _try(
+        self,
+        returned: Returned,
+        arguments: Mapping[str, Any],
+        changed: set[int],
+        finished: list[Any] | None,
+    ) -> tuple[Plan, str]:
+        """Return a plan, and why it would not do, if that is so.
+
+        Args:
+            finished: From `finished_work`, or None for the first try, which does nothing slow.
+        """
+        outside = _ids(self._holder.outside())
+        names = {n: self._names[n] for n in (self._names.keys() & self._snapshots) - changed}
+        known = len(names) - 1
+        while len(names) > known:  # The parts of a newly named object turn out to be shared too.
+            known = len(names)
+            walk = Walk(outside | names.keys()).below([returned])
+            in_reply = dict(walk.counts)
+            reply_sets = len(walk.sets)
+            walk.below([self._holder.target])
+            in_both = {n for n, count in in_reply.items() if walk.counts[n] > count} - outside
+            walk.below([[self._objects[number] for number in changed]])
+            walk.counts.subtract(changed)
+            walk.discount([self._objects, *(it for it in finished or () if type(it) is FrameType)])
+            shared = walk.shared() & changed
+            if finished:  # A future's result can be read again, which would show a change.
+                walk.discount(it for it in finished if type(it) is not FrameType)
+            shared |= walk.shared() - outside - names.keys()
+            names |= self._find_names(walk, shared, arguments, changed)
+            if finished is not None:
+                left = shared - names.keys() - self._objects.keys() - in_reply.keys()
+                missing = {n: walk.found[n] for n in left if not references.is_value(walk.found[n])}
+                names |= Names(self._roots({})).in_code(missing, walk.kinds, afresh=True)
+                del missing
+            found, set_references = walk.found, walk.sets
+            if len(names) > known:
+                del found, walk
+
+        problem = ""
+        updated = sorted(shared & changed, key=lambda number: repr(self._names.get(number)))
+        can_be_updated = references.mutable_ids(returned.value) if updated else ()
+        for number in [*updated, *(changed - found.keys())]:
+            obj = self._objects[number]
+            if not (number in can_be_updated and number in self._names and _can_fill(obj)):
+                problem = f"a call changes {self._described(obj)}, which other code refers to"
+        nameless = [
+            found[number]
+            for number in shared - changed - names.keys()
+            if not (references.is_value(found[number]) or _is_pickled_by_name(found[number]))
+        ]
+        sets = [each() for each in set_references]
+        layouts = [(each, set_layouts.layout_of(each)) for each in sets]
+        has_reply = (
+            any(layout for _, layout in layouts[:reply_sets])
+            or not all(references.is_value(found[number]) for number in in_both)
+            or any(number in names or number in updated for number in in_reply)
+        )
+        layouts = [each for each in layouts if each[1]]
+        if nameless or layouts:  # A class's own hooks may leave these out of the pickle.
+            stored: set[int] = set()
+            self._holder.export(ids=stored)
+            stored.update(updated, map(id, sets[:reply_sets]))
+            layouts = [each for each in layouts if id(each[0]) in stored]
+            for obj in nameless:
+                if id(obj) in stored:
+                    problem = f"other code refers to {self._described(obj)}, which has no name"
+        plan = Plan(
+            [(self._names.get(number, ()), found[number]) for number in updated]
+            + [(name, found[number]) for number, name in names.items() if number in found],
+            [found[number] for number in updated],
+            [(members, layout) for members, layout in layouts if layout],
+            has_reply,
+        )
+        return plan, problem
+
+    def _find_names(
+        self, walk: Walk, wanted: set[int], arguments: Mapping[str, Any], changed: set[int]
+    ) -> dict[int, Name]:
+        """Name shared objects that the state or the result has got during the call."""
+        wanted = wanted - self._objects.keys()
+        found = Names(self._roots({})).in_code(
+            {number: walk.found[number] for number in wanted}, walk.kinds
+        )
+        left = {n for n in wanted - found.keys() if not references.is_value(walk.found[n])}
+        starts = [(("arguments",), arguments), (("instance",), self._instance)]
+        starts += [(("state", key), part) for key, part in self._holder.left_out().items()]
+        starts += [(self._names[n], self._objects[n]) for n in self._names.keys() - changed]
+        return found | references.names_below(starts, left, {id(self._holder.target), *changed})
+
+    def _described(self, obj: Any) -> str:
+        place = self._names.get(id(obj)) or self._places({id(obj)}).get(id(obj), ())
+        kind = getattr(obj, "__qualname__", "") if type(obj) is FunctionType else ""
+        kind = f"a variable of {kind}" if kind else f"a {type(obj).__qualname__}"
+        return f"{kind} in {place[1]!r}" if place[:1] == ("state",) else kind
+
+    def dumps(self, plan: Plan, reply: Any, plain: bytes) -> bytes:
+        """Return the state as it is stored. `plain` is its pickle with copies of everything."""
+        if not (plan.names or plan.layouts or plan.has_reply):
+            return msgspec.msgpack.encode(_Saved(plain))
+        return self._encoded(self._holder.state(), reply if plan.has_reply else None, plan)
+
+    def _encoded(self, state: Any, reply: Any, plan: Plan) -> bytes:
+        outside = self._holder.outside()
+        contents = [(obj, _contents(obj)) for obj in plan.changed]
+        shared = [obj for _, obj in plan.names]
+        data = pickles.dumps((state, reply, contents, plan.layouts), outside, shared=shared)
+        named = pickles.dumps(([name for name, _ in plan.names], plan.changed), outside)
+        copies = pickles.dumps(shared[len(plan.changed) :], outside, shared=plan.changed)
+        return msgspec.msgpack.encode(_Saved(data, named, copies))
+
+    # -- restoring -------------------------------------------------------------------------------
+
+    def loads(self, data: bytes, arguments: Mapping[str, Any], *, has_reply: bool) -> Loaded:
+        """Unpickle a state, with the objects of this run in place of their names.
+
+        The session must be as it was before the call. It is not changed.
+
+        Raises:
+            Untrusted: One of these objects is missing, or differs from the saved one.
+        """
+        if data.startswith(pickle.PROTO):
+            data = self._with_names(data, has_reply=has_reply)
+        saved = msgspec.msgpack.decode(data, type=_Saved)
+        outside = self._holder.outside()
+        if saved.named is None:
+            return Loaded(pickles.loads(saved.state, outside))
+        finder = Names({**self._roots(arguments), "state": self._holder.parts()})
+        names, changed_copies = pickles.loads(saved.named, outside)
+        try:
+            originals = [finder.resolve(name) for name in names]
+        except LookupError:
+            raise Untrusted("an object that it shares with other code is missing") from None
+        changed = originals[: len(changed_copies)]
+        uncompared = {**outside, **{f"changed {at}": obj for at, obj in enumerate(changed)}}
+        copies = [*changed_copies, *pickles.loads(saved.copies, outside, changed)]
+        for at, (name, original) in enumerate(zip(names, originals, strict=True)):
+            if at < len(changed):
+                is_same = _is_alike(original, copies[at])
+            else:
+                # With `session=`, the loop also keeps values of its own there, such as timings.
+                is_loops = name[0] == "state" and self._holder.target is not self._instance
+                is_same = is_loops or pickles.are_equal(original, copies[at], uncompared)
+            if not is_same:
+                shared = self._described(original)
+                raise Untrusted(f"other code refers to {shared}, which differs from the saved one")
+        return Loaded(*pickles.loads(saved.state, outside, originals))
+
+    def _with_names(self, data: bytes, *, has_reply: bool) -> bytes:
+        """Convert a pickle with copies of everything, which releases up to 0.4.0 have stored."""
+        loaded = pickles.loads(data, self._holder.outside())
+        state, reply, *returned_places = loaded if has_reply else (loaded, None)
+        objects, _ = self._shared_now()
+        in_reply = references.mutable_ids(reply)
+        finder = Names({"state": state})
+        changed, unchanged = [], []
+        for name in self._places(objects).values():
+            with suppress(LookupError, TypeError):  # The call has removed it.
+                saved_copy = finder.resolve(name)
+                if name[1:] in returned_places and _can_fill(saved_copy):
+                    changed.append((name, saved_copy))
+                elif id(saved_copy) not in in_reply:  # Otherwise the call has replaced it.
+                    unchanged.append((name, saved_copy))
+        plan = Plan(changed + unchanged, [obj for _, obj in changed], [], has_reply)
+        return self._encoded(state, reply, plan)
 
 
-def _wait_for_lent_frames() -> None:
-    """Wait for the open blocks of `thread_frames`. Later ones see no function that has returned."""
-    for loan in _loans.copy():
-        if loan.acquire(timeout=_MAX_LOAN_WAIT_S):
-            loan.release()
+def load_alone(holder: Holder, data: bytes) -> None:
+    """Load a state into an object that the agent never sees, with copies of the shared objects."""
+    outside = holder.outside()
+    saved = _Saved(data)
+    if not data.startswith(pickle.PROTO):
+        saved = msgspec.msgpack.decode(data, type=_Saved)
+    if saved.named is None:
+        holder.set_state(pickles.loads(saved.state, outside))
+    else:
+        _, copies = pickles.loads(saved.named, outside)
+        copies += pickles.loads(saved.copies, outside, copies.copy())
+        holder.set_state(pickles.loads(saved.state, outside, copies)[0])
 
 
-def _referents(obj: Any) -> list[Any]:
-    """Return the objects that this one refers to, except for scalars and code."""
-    found = () if _is_scalar_list(obj) else gc.get_referents(obj)
-    return [part for part in found if type(part) not in SCALARS and not isinstance(part, _CODE)]
+def _ids(named: pickles.Named) -> set[int]:
+    return set(map(id, named.values()))
 
 
-def _reachable(roots: Iterable[Any], excluded: Iterable[Any]) -> Iterator[Any]:
-    """Yield the roots and all that they refer to, without passing through `excluded`."""
-    pending = list(roots)
-    visited = {id(obj): obj for obj in [*excluded, *pending]}  # The references keep ids unique.
-    while pending:
-        yield (obj := pending.pop())
-        for part in _referents(obj):
-            if id(part) not in visited and not libraries.is_stateless(type(part)):
-                visited[id(part)] = part
-                pending.append(part)
+def _is_pickled_by_name(obj: Any) -> bool:
+    with suppress(Exception):  # The export reports what cannot be pickled.
+        return isinstance(obj.__reduce_ex__(5), str)
+    return False
 
 
-def _references_from(objects: Iterable[Any]) -> Counter[int]:
-    """Count how often these objects refer to each object, by its id."""
-    return Counter(id(part) for obj in objects for part in _referents(obj))
+# -- the contents of shared objects --------------------------------------------------------------
 
 
-def _extra_references(root: object, excluded: Iterable[Any]) -> dict[int, int]:
-    """Count, for each mutable object below `root`, the references that do not come from there."""
-    objects = list(_reachable([root], excluded))
-    inside = _references_from(objects)
-    mutable = list(filter(_is_mutable, objects[1:]))
-    _wait_for_lent_frames()
-    counts = {id(obj): sys.getrefcount(obj) for obj in mutable}
-    inside &= _references_from(objects)  # Another thread may have taken an object out meanwhile.
-    return {number: count - inside[number] for number, count in counts.items()}
+class _SnapshotPickler(pickle.Pickler):
+    """Writes bytes that are only compared within this process, so code needs no name."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        is_opaque = references.is_opaque(type(obj)) and not libraries.is_library(obj)
+        is_opaque |= isinstance(obj, ModuleType) or libraries.is_stateless(type(obj))
+        return (int, (id(obj),)) if is_opaque else NotImplemented
 
 
-# The references that the counting itself holds. Their number depends on the version of Python.
-[_OWN_REFERENCES] = _extra_references({"name": []}, ()).values()
+def _snapshots(objects: _Objects, holder: Holder) -> dict[int, bytes]:
+    """Return each object's contents up to the other objects, unless it cannot be read."""
+    pickler = _SnapshotPickler(out := io.BytesIO(), protocol=5)
+    pickler.fast = True  # No snapshot refers to an earlier one. All cycles pass through `objects`.
+    pickler.memo = pickles.memo_of([*objects.values(), *holder.outside().values()])
+    found = {}
+    for number, obj in objects.items():
+        out.seek(0)
+        out.truncate()
+        with suppress(Exception):  # User classes may raise anything.
+            pickler.dump(_exposed(obj))
+            found[number] = out.getvalue()
+    return found
 
 
-def _referred_to_by_other_code(parts: dict[str, Any], excluded: Iterable[Any]) -> set[int]:
-    """Return the ids of the mutable objects in `parts`, at any depth, that have other owners."""
-    counts = _extra_references(parts, excluded)
-    return {number for number, count in counts.items() if count > _OWN_REFERENCES}
+def _exposed(obj: Any) -> Any:
+    """Return another object with all that this one has."""
+    if type(obj) is FunctionType:
+        return references.variables_of(obj)
+    if type(obj) in (list, tuple, set, frozenset):
+        return list(obj)
+    if not libraries.is_library(type(obj)) and not libraries.is_native(type(obj)):
+        return attributes(obj)
+    return [list(part) if isinstance(part, Iterator) else part for part in obj.__reduce_ex__(5)]
+
+
+def _can_fill(obj: Any) -> bool:
+    kind = type(obj)
+    if references.is_array(kind):
+        return bool(obj.flags.writeable)
+    if libraries.is_library(kind):
+        return isinstance(obj, dict | set | MutableSequence)
+    return not libraries.is_native(kind)
+
+
+def _is_alike(obj: Any, other: Any) -> bool:
+    """Return whether an object can be filled with the contents of another."""
+    if type(obj) is not type(other) or not _can_fill(obj):
+        return False
+    return not references.is_array(type(obj)) or (obj.shape, obj.dtype) == (
+        other.shape,
+        other.dtype,
+    )
+
+
+def _contents(obj: Any) -> Any:
+    is_container = references.is_array(type(obj)) or libraries.is_library(type(obj))
+    return copy.copy(obj) if is_container else attributes(obj)
+
+
+def _fill(obj: Any, contents: Any) -> None:
+    if references.is_array(type(obj)):
+        obj[...] = contents
+    elif libraries.is_library(type(obj)):
+        obj.clear()
+        (obj.update if isinstance(obj, dict | set) else obj.extend)(contents)
+    else:
+        Holder(obj, ()).set_parts(contents)

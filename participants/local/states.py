@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
-from attrs import evolve, frozen
+from attrs import field, frozen
 
-from quiesce.participants.local import libraries, pickles, sharing
+from quiesce.participants.local import libraries, pickles, references
 from quiesce.participants.local.fingerprints import SCALARS, Fingerprint
 from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.pickles import Holder
-
-
-class Untrusted(Exception):
-    """The state may be incomplete, so the session's calls must run again. The message says why."""
+from quiesce.participants.local.sharing import Loaded, Returned, SharedObjects, Untrusted
 
 
 @frozen
@@ -28,16 +25,13 @@ class Export:
         fingerprint: The digest of everything that the pickle may omit. It is "" if there is nothing
             of that kind, and None if no digest was computed.
         has_reply: The pickle also contains the last reply, because the two share an object.
-        untouched: For a holder named with `session=`, the mutable attributes that the calls did not
-            change.
-        replaced: The places at which the calls put another object, as `sharing.name_of` names them.
+        plain: The state's pickle with copies of everything, which is not stored.
     """
 
     data: bytes
     fingerprint: str | None
     has_reply: bool = False
-    untouched: tuple[str, ...] = ()
-    replaced: tuple[str, ...] = ()
+    plain: bytes = field(default=b"", repr=False)
 
 
 class StateExporter:
@@ -48,11 +42,11 @@ class StateExporter:
         outside: Watches for state outside the session. It is None if the user declared the pickle
             complete, and then nothing is verified.
         parameters: The methods' parameter names, which `leave_out` may mean instead of attributes.
-        is_loops_own: The holder was named with `session=`, so the loop changes it too.
+        instance: The object whose methods are called. With `session=`, it is not the holder.
 
     Attributes:
         is_saved_path: Whether a file or folder is saved with the state, and so may change.
-        reconnects: Whether a restore keeps the objects that the session shares with other code.
+        has_hooks: Whether the user's own hooks save all of it, and decide what a load replaces.
     """
 
     def __init__(
@@ -60,33 +54,30 @@ class StateExporter:
         holder: Holder,
         outside: OutsideState | None,
         parameters: Collection[str],
-        *,
-        is_loops_own: bool,
+        instance: object,
     ) -> None:
         self.holder, self.is_declared_complete = holder, outside is None
         self._outside, self._parameters = outside, parameters
         self.is_saved_path: Callable[[str], bool] = lambda _: False
-        self.reconnects = outside is not None
+        self.has_hooks = outside is None and libraries.has_own_setstate(type(holder.target))
+        self._shared = SharedObjects(holder, instance)
         self._first_left_out = holder.left_out()
         self._first: Export | None = None
-        self._tracks_changes = is_loops_own and outside is not None
-        self._pickles_before: dict[str, bytes] = {}
-        self._objects_before: dict[sharing.Place, Any] = {}
 
     def begin_calls(self) -> None:
         """Note the state before an environment's calls, so that `export` can tell what they did."""
-        if self.reconnects:
-            self._objects_before = sharing.objects_by_place(self.holder)
-        if self._tracks_changes:
-            self._pickles_before = _pickle_mutable_parts(self.holder)
+        if not self.has_hooks:
+            self._shared.begin_call()
 
     def remember_first(self) -> None:
         """Store the initial state for `reset`. Call this before the session's first call."""
         with suppress(Exception):  # it may have nothing to export yet
-            seen: list[Any] = []
-            self._first = Export(self.holder.export(seen), None)
-            if self._outside is not None:
-                self._first = evolve(self._first, fingerprint=self._fingerprint(seen))
+            plan = None if self.has_hooks else self._shared.plan_of_constants()
+            data = self.holder.export(seen := list[Any]())
+            self._first = Export(
+                data if plan is None else self._shared.dumps(plan, None, data),
+                None if self._outside is None else self._fingerprint(seen),
+            )
 
     def reset(self) -> bool:
         """Put the environment back in its state from before the first call.
@@ -96,87 +87,91 @@ class StateExporter:
         if self._first is None:
             return False
         try:
-            self.holder.put_back(self._first.data)
+            self.holder.set_state(self._loads(self._first, {}).state)
             return self._outside is None or self._current_fingerprint() == self._first.fingerprint
         except Exception:  # noqa: BLE001  a failed load may be why the rollout starts over
             return False
 
-    def export(self, reply: Any) -> Export:
-        """Pickle the state, or raise `Untrusted` if it may be incomplete or cannot be pickled.
+    def export(self, returned: Returned, arguments: Mapping[str, Any]) -> Export:
+        """Pickle the state after `begin_calls` and the calls, or raise `Untrusted`.
 
-        `reply`, the last call's result, is included if it shares a mutable object with the state.
+        Args:
+            returned: Has the last call's result, which is included if a copy of it would not do.
+            arguments: Those of the last call.
         """
-        seen: list[Any] = []
-        in_state, in_reply = set[int](), sharing.mutable_ids(reply)
-        objects_before, self._objects_before = self._objects_before, {}
+        if self.has_hooks:
+            return self.export_copies(returned.value)
         try:
-            data, fingerprint = self.holder.export(seen, in_state if in_reply else None), None
+            plan = self._shared.plan(returned, arguments)
+            export = self.export_copies(None)
+            data = self._shared.dumps(plan, returned.value, export.plain)
+        except Untrusted:
+            raise
+        except Exception as error:
+            raise Untrusted(str(error) if isinstance(error, ValueError) else repr(error)) from error
+        return Export(data, export.fingerprint, plan.has_reply, export.plain)
+
+    def export_copies(self, reply: Any) -> Export:
+        """Pickle the state with copies of all its objects, and with a reply that shares one."""
+        seen: list[Any] = []
+        in_state = set[int]()
+        in_reply = references.mutable_ids(reply) - set(map(id, self.holder.outside().values()))
+        try:
+            plain = self.holder.export(seen, in_state if in_reply else None)
         except Exception as error:
             raise Untrusted(str(error)) from error
+        fingerprint = None
         if self._outside is not None:
             fingerprint = self._fingerprint(seen)
             if reason := self._outside.find_change(self._paths(seen)):
                 raise Untrusted(reason)
-        now = _pickle_mutable_parts(self.holder) if self._pickles_before else {}
-        untouched = tuple(name for name, _ in now.items() & self._pickles_before.items())
-        in_both = (in_reply & in_state) - set(map(id, self.holder.outside().values()))
-        objects = sharing.objects_by_place(self.holder) if objects_before else {}
-        replaced = {
-            sharing.name_of(place)
-            for place, obj in objects.items()
-            if objects_before.get(place, obj) is not obj
-        }
-        if has_reply := bool(in_both):
-            returned_places = [
-                place
-                for place, obj in objects.items()
-                if id(obj) in in_both and objects_before.get(place) is obj
-            ]
-            data = self.holder.export_with(reply, returned_places)
-        return Export(data, fingerprint, has_reply, untouched, tuple(sorted(replaced)))
+        if in_reply.isdisjoint(in_state):
+            return Export(plain, fingerprint, plain=plain)
+        data = pickles.dumps((self.holder.state(), reply), self.holder.outside())
+        return Export(data, fingerprint, has_reply=True, plain=plain)
 
-    def restore(self, export: Export, *, only_verify: bool = False) -> Any:
+    def restore(
+        self, export: Export, arguments: Mapping[str, Any], *, only_verify: bool = False
+    ) -> Any:
         """Load a saved state into the environment, and return any call result pickled with it.
 
         Args:
+            arguments: Those of the call that has left the state.
             only_verify: Check the state, and then put the previous one back.
 
         Raises:
             Untrusted: The loaded state may differ from the saved one. The load is undone.
         """
-        holder, before = self.holder, self.holder.parts()
+        holder = self.holder
+        loaded = self._loads(export, arguments)
+        before = holder.parts()
         undo = None
         if hasattr(holder.target, "__setstate__") and (only_verify or self._outside is not None):
             with suppress(ValueError):  # it may have nothing to export yet
                 undo = holder.export()
-        reply, returned_places = holder.put_back(export.data, has_reply=export.has_reply)
+        shared_before = loaded.update_shared()
         try:
+            loaded.arrange_sets()
+            holder.set_state(loaded.state)
             if self._outside is not None:
                 self._verify(export, self._outside)
-            if self.reconnects and not only_verify:
-                reply = sharing.reconnect(
-                    holder,
-                    before,
-                    reply,
-                    returned_places=set(returned_places),
-                    replaced=export.replaced,
-                    untouched=export.untouched,
-                )
-        except sharing.Separated as name:
-            only_verify = True
-            raise Untrusted(
-                f"other code refers to '{name}' or to an object in it, and a restored copy cannot "
-                "replace that object"
-            ) from None
         except Untrusted:
             only_verify = True
             raise
         finally:
             if only_verify:
                 if undo is not None:
-                    holder.put_back(undo)
+                    holder.set_state(pickles.loads(undo, holder.outside()))
                 holder.set_parts(before)
-        return reply
+                shared_before.update_shared()
+                shared_before.arrange_sets()
+        return loaded.reply
+
+    def _loads(self, export: Export, arguments: Mapping[str, Any]) -> Loaded:
+        if not self.has_hooks:
+            return self._shared.loads(export.data, arguments, has_reply=export.has_reply)
+        loaded = pickles.loads(export.data, self.holder.outside())
+        return Loaded(*loaded[:2]) if export.has_reply else Loaded(loaded)
 
     def _verify(self, export: Export, outside: OutsideState) -> None:
         """Raise `Untrusted` if the state just loaded may differ from the one that was saved."""
@@ -268,16 +263,6 @@ class StateExporter:
             if isinstance(part, os.PathLike) or (type(part) is str and part.startswith(("/", "./")))
         )
         return [path for path in paths if not self.is_saved_path(path)]
-
-
-def _pickle_mutable_parts(holder: Holder) -> dict[str, bytes]:
-    """Return the pickles of a session's mutable attributes, by name."""
-    pickled = {}
-    for name, part in holder.parts().items():
-        if name not in holder.leave_out and not libraries.is_constant(part):
-            with suppress(Exception):  # the export reports what cannot be pickled
-                pickled[name] = pickles.dumps(part, holder.outside())
-    return pickled
 
 
 def _has_views(instances: list[Any]) -> bool:

@@ -17,13 +17,14 @@ from contextvars import Context
 from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 
-from quiesce.participants.local import sharing
+from quiesce.participants.local import references
 from quiesce.participants.local.fingerprints import Given
 from quiesce.participants.local.libraries import has_own_setstate
 from quiesce.participants.local.playing import digest
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.sessions import Arguments, Declaration, Function, Method
-from quiesce.participants.local.states import StateExporter, Untrusted
+from quiesce.participants.local.sharing import Untrusted
+from quiesce.participants.local.states import StateExporter
 from quiesce.replay import call_inputs, step_values
 from quiesce.replay.context import (
     CURRENT,
@@ -49,7 +50,6 @@ from quiesce.storage.journal.unrecorded import STEP_FILES
 from quiesce.util.reply import Reply
 
 SLOW_EXPORT_S = 0.01  # The next export of an async class then leaves the event loop.
-LOAD_ADVICE = "Have its methods return copies of what it keeps, and test that with `--drill`."
 NOT_SEEN = (
     "the rollout has not called a constructor that `checkpointed` knows. Create the object inside "
     "the agent. If it is of a dataclass that inherits the declaration, declare that class too"
@@ -310,7 +310,8 @@ class EnvironmentCall(StepCall):
             self._given = Given(
                 self._passed_in(), self.environment.target, self._arguments.max_objects
             )
-            self.environment.state.begin_calls()
+            if not self.overlaps_own:
+                self.environment.state.begin_calls()
         except Exception as error:  # noqa: BLE001  # user classes may raise anything
             self.environment.stop_saving(f"it cannot be read ({_described(error)})")
 
@@ -369,7 +370,7 @@ class EnvironmentCall(StepCall):
         environment = self.environment
         # `outcome_of` loads a copy, whose hooks or finalizer could end the session.
         try:
-            has_object = id(environment.target) in sharing.mutable_ids(ending.value)
+            has_object = id(environment.target) in references.mutable_ids(ending.value)
         except Exception:  # noqa: BLE001  # The export fails likewise, and reports it.
             has_object = True
         outcome = step_values.UNSAVED if has_object else step_values.outcome_of(ending)
@@ -383,7 +384,7 @@ class EnvironmentCall(StepCall):
                 raise Untrusted(f"a method changes its argument {name!r}")
             if (name := self._given.unread) and not environment.options.complete:
                 raise Untrusted(f"the argument {name!r} is too large or opaque to compare")
-            saved = environment.export(self, ending, self._files_before)
+            saved = environment.export(self, ending, self._arguments.values, self._files_before)
             if outcome is step_values.UNSAVED and not (saved.has_reply or saved.reply):
                 raise Untrusted("a call's outcome has a key, or pickle does not copy all of it")
         except Exception as error:  # noqa: BLE001  # user classes may raise anything
@@ -451,10 +452,11 @@ class EnvironmentCall(StepCall):
             environment.run_again("a time in its state would count the downtime")
         try:
             with environment.executing():
-                ending = environment.restore(saved) or step_values.ending_of(outcome)
+                restored = environment.restore(saved, self._arguments.values)
+                ending = restored or step_values.ending_of(outcome)
         except Exception as error:  # noqa: BLE001  # user classes may raise anything
             what = f"A saved {environment.state.holder.kind} does not load, so its calls repeat"
-            Context().run(warn_once, what, f"{_described(error)}. {LOAD_ADVICE}")
+            Context().run(warn_once, what, f"{_described(error)}.")
             environment.run_again(_described(error))
         if ending is None:
             environment.run_again("a saved result no longer loads")

@@ -9,6 +9,7 @@ import asyncio
 import base64
 import contextlib
 import functools
+import gc
 import inspect
 import tempfile
 from collections import Counter
@@ -18,11 +19,12 @@ from typing import Any, Literal, NoReturn
 
 import msgspec
 
-from quiesce.participants.local import libraries, pickles, sharing
+from quiesce.participants.local import libraries, pickles, references, sharing
 from quiesce.participants.local.pickles import Holder
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.sessions import Declaration
-from quiesce.participants.local.states import Export, StateExporter, Untrusted
+from quiesce.participants.local.sharing import Untrusted
+from quiesce.participants.local.states import Export, StateExporter
 from quiesce.replay.advice import advise
 from quiesce.replay.file_changes import Change, FileHistory, Listing
 from quiesce.replay.step_values import Ending
@@ -64,8 +66,6 @@ class SavedState(msgspec.Struct, frozen=True, omit_defaults=True):
     delta: bytes | None = None
     fingerprint: str | None = None
     has_reply: bool = False
-    untouched: tuple[str, ...] = ()
-    replaced: tuple[str, ...] = ()
     is_gone: bool = False
     is_closed: bool = False
     connections: tuple[str, ...] = ()
@@ -157,8 +157,7 @@ class Environment:
         self.state = state
         self.target = state.holder.target
         self.attaches = options.mode == "attach"
-        self.has_hooks = options.complete and libraries.has_own_setstate(type(self.target))
-        state.reconnects = not self.has_hooks
+        self.has_hooks = state.has_hooks
         self.phase: Phase = "ready"
         self.chain = origin.digest
         self.calls = 0
@@ -169,6 +168,7 @@ class Environment:
         self.is_slow_to_export = False
         self.origin = origin
         self._pickle = b""
+        self._plain = b""  # It shows whether a call has changed the state.
         self._saved = SavedState()
         self._files = FileHistory()
         self._first_left_out = state.holder.left_out()
@@ -213,7 +213,7 @@ class Environment:
         if self.state.is_declared_complete or libraries.has_own_setstate(type(self.target)):
             return True
         try:
-            self.state.export(None)
+            self.state.export_copies(None)
         except Untrusted as reason:
             what = (
                 f"The state of {self.state.holder.kind} is not saved, so a restore makes its calls"
@@ -236,13 +236,18 @@ class Environment:
 
     # -- saving ----------------------------------------------------------------------------------
 
-    def export(self, call: Any, ending: Ending, files_before: Listing) -> SavedState:
+    def export(
+        self, call: Any, ending: Ending, arguments: Mapping[str, Any], files_before: Listing
+    ) -> SavedState:
         """Return what a call has left. Any exception means that this cannot be saved."""
-        in_reply = sharing.mutable_ids(ending.value)
+        in_reply = references.mutable_ids(ending.value)
         if self.has_hooks and not in_reply.isdisjoint(map(id, self.state.holder.parts().values())):
             raise Untrusted("a method returns one of its attributes, which a load would replace")
         try:
-            export = self.state.export(None if self.has_hooks else ending.value)
+            if self.has_hooks or call.overlaps_own:
+                export = self.state.export_copies(None if self.has_hooks else ending.value)
+            else:
+                export = self.state.export(ending, arguments)
         except Untrusted:
             if call.closes and self.state.is_declared_complete:
                 return SavedState(is_gone=True, is_closed=True)
@@ -258,21 +263,20 @@ class Environment:
         if call.overlaps_any and changes:
             raise Untrusted("a call changes files while another one is running")
         if call.overlaps_own:
-            if export.data != self._pickle or reply is not None:
+            if export.plain != self._plain or export.has_reply or reply is not None:
                 raise Untrusted("a call changes it while another one is running")
             return SavedState(is_closed=self.is_closed, has_read_clock=call.has_read_clock)
         # A call after `close` has opened no new session unless it has changed the state.
-        self.is_closed |= call.was_closed and export.data == self._pickle
+        self.is_closed |= call.was_closed and export.plain == self._plain
         delta = binary_deltas.encode(export.data, self._pickle)
         self._pickle = export.data
+        self._plain = export.plain
         left_out = self.state.holder.left_out() if self.attaches else {}
         first = self._first_left_out
         return SavedState(
             delta=delta,
             fingerprint=export.fingerprint,
             has_reply=export.has_reply,
-            untouched=export.untouched,
-            replaced=export.replaced,
             is_closed=self.is_closed,
             connections=tuple(name for name in left_out if left_out[name] is not first.get(name)),
             reply=reply,
@@ -283,7 +287,7 @@ class Environment:
 
     # -- restoring -------------------------------------------------------------------------------
 
-    def restore(self, saved: SavedState) -> Ending | None:
+    def restore(self, saved: SavedState, arguments: Mapping[str, Any]) -> Ending | None:
         """Take the state that a saved call has left, and return its ending if the state has it."""
         self.replayed_calls += 1
         self.is_closed = saved.is_closed
@@ -302,33 +306,34 @@ class Environment:
         reply = None
         if self.has_hooks or saved.is_gone:
             self.phase = "unloaded"
+            self._plain = self._pickle
         else:
-            reply = self._load()
+            reply = self._load(arguments)
         if self.phase != "ready":
             _watch_attributes(self.target.__class__)
         if saved.reply is not None:
             return Ending(pickles.loads(saved.reply, self.state.holder.outside()))
         return Ending(reply) if saved.has_reply else None
 
-    def _load(self) -> Any:
+    def _load(self, arguments: Mapping[str, Any]) -> Any:
         saved = self._saved
         self.phase = "ready"  # Its own hooks must be able to use its attributes.
         if saved.is_gone:
             raise Untrusted("it is used after it was closed")
         if self.run.temporary_files.path:
             self._retain_temporary_folders()
-        reply = self.state.restore(
-            Export(
-                self._pickle, saved.fingerprint, saved.has_reply, saved.untouched, saved.replaced
-            )
-        )
+        export = Export(self._pickle, saved.fingerprint, saved.has_reply)
+        reply = self.state.restore(export, arguments)
+        if not self.has_hooks:
+            self._plain = self.state.holder.export()
         if self.attaches:
             self.phase = "detached"
         return reply
 
     def _retain_temporary_folders(self) -> None:
         """Keep each `TemporaryDirectory` from deleting its folder when a copy replaces it."""
-        seen = list(sharing.objects_by_place(self.state.holder).values())
+        seen = list(self.state.holder.parts().values())
+        seen += gc.get_referents(*seen)
         with contextlib.suppress(ValueError):
             if not self.has_hooks:
                 self.state.holder.export(seen)
@@ -342,7 +347,7 @@ class Environment:
         if self.phase == "unloaded":
             try:
                 with self.executing():
-                    Context().run(self._load)
+                    Context().run(self._load, {})
             except Exception as error:  # noqa: BLE001  # the hook is user code
                 self.run_again(f"its state could not be loaded ({type(error).__name__})")
         if self.phase == "detached" and name in self._saved.connections and not self.has_hooks:
@@ -357,7 +362,7 @@ class Environment:
                 raise Untrusted("it belongs to the job that this one was copied from")
             with self.executing():
                 if self.phase == "unloaded":
-                    await in_thread(functools.partial(Context().run, self._load))
+                    await in_thread(functools.partial(Context().run, self._load, {}))
                 if self.phase == "detached":
                     self.phase = "ready"
                     if not self.is_closed:
@@ -404,7 +409,7 @@ class Environment:
         was_attached = False
         try:
             old = await in_thread(self.origin.make)
-            await in_thread(lambda: Holder(old, self.options.leave_out).put_back(state))
+            await in_thread(lambda: sharing.load_alone(Holder(old, self.options.leave_out), state))
             await _call_hook(old, "attach", in_thread)
             was_attached = True
             await _call_hook(old, self.options.close, in_thread)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from quiesce.participants.local.states import Untrusted
+from quiesce.participants.local.sharing import Untrusted
 from quiesce.storage.disk.contents import Contents
 from quiesce.storage.journal import binary_deltas
 

@@ -23,7 +23,7 @@ from typing import Any, ClassVar, overload
 
 from attrs import define, field
 
-from quiesce.participants.local import sharing
+from quiesce.participants.local import references
 from quiesce.participants.local.fingerprints import Given
 from quiesce.replay import call_inputs, step_values
 from quiesce.replay.advice import advise
@@ -511,7 +511,7 @@ def _watched_inputs(bound: Any) -> dict[str, object]:
 def _has_changed(given: Given, bound: Any, results: Iterable[object]) -> bool:
     try:
         # The agent could change an input through the result, but not through a replay's copy.
-        ids = {found for result in results for found in sharing.mutable_ids(result)}
+        ids = {found for result in results for found in references.mutable_ids(result)}
     except Exception:  # noqa: BLE001  # user classes may raise anything
         return True
     return bool(given.find_changed(_watched_inputs(bound), ids))

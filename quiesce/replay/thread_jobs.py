@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 from attrs import define, field
 
-from quiesce.participants.local.sharing import thread_frames
+from quiesce.participants.local.references import thread_frames
 from quiesce.replay.blocking import hold_back
 from quiesce.replay.catch_up import CatchUpClock
 from quiesce.replay.clock_and_random import Randomness

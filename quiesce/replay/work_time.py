@@ -17,7 +17,7 @@ from functools import partial
 from types import FrameType
 from typing import NamedTuple, Protocol
 
-from quiesce.participants.local.sharing import thread_frames
+from quiesce.participants.local.references import thread_frames
 
 EPSILON_S = 1e-6
 POLL_S = 0.25  # between two checks of a call that makes no progress

@@ -20,8 +20,6 @@ class SessionState:
     delta: bytes
     fingerprint: str | None = None
     has_reply: bool = False
-    untouched: tuple[str, ...] = ()
-    replaced: tuple[str, ...] = ()
 
 
 @frozen

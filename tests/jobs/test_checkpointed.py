@@ -80,8 +80,8 @@ def test_state_that_cannot_be_pickled_is_announced_and_keeps_its_replies(played)
     assert "unpicklable" not in played.repeated
 
 
-def test_state_that_does_not_load_is_announced(played):
-    assert "A saved Shares does not load" in played.log
+def test_a_change_of_what_the_agent_holds_is_announced_before_any_crash(played):
+    assert "a call changes a list in 'held'" in played.first_log
 
 
 def test_nothing_leaks(played):

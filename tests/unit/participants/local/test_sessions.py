@@ -156,7 +156,7 @@ async def test_sessions_that_share_an_object_are_played_again(store, caplog):
 
     _, after = await twice(store, lambda: loop(1), lambda: loop(2))
     assert after == [2, 3, 4, 5]
-    assert "'board' is shared with another session" in caplog.text
+    assert "changes a list in 'board', which other code refers to" in caplog.text
 
 
 async def test_replies_that_repeat_the_conversation_do_not_take_quadratic_space(store):
