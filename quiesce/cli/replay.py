@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from difflib import SequenceMatcher
 from fnmatch import fnmatchcase
 from itertools import zip_longest
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from attrs import asdict, define, field
@@ -89,10 +90,11 @@ def execute(arguments: argparse.Namespace) -> int:
         # `check` is imported here so that a missing extra is reported before any work.
         from quiesce.checks.replay_check import check, containment  # noqa: F401
         from quiesce.cli.masking import Masker
+        from quiesce.replay.temporary_files import in_place_of
     except ModuleNotFoundError as error:
         raise Failed(str(missing_extra("quiesce replay", "server", error)), USAGE) from None
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
-        with _redirect_loop_output():
+        with _redirect_loop_output(), in_place_of(_job_folder(arguments.root)):
             report = runner.run(_replay_all(arguments, _import_agents(arguments.loop)))
         width = shutil.get_terminal_size((100, 24)).columns
         masker = Masker(arguments.root)
@@ -195,6 +197,12 @@ def _unfinished_then_finished(arguments: argparse.Namespace) -> Iterator[StoredH
     yield from (found for found in stored.saved if not found.history.finished)
     if not arguments.unfinished:
         yield from (found for found in stored.newest() if found.history.finished)
+
+
+def _job_folder(source: str) -> Path:
+    """Return the folder of the job whose root, snapshot or kept rollouts `source` names."""
+    path = Path(source).absolute()
+    return next((at for at in (path, *path.parents[:2]) if os.path.exists(at / "root.json")), path)
 
 
 def _skip_reason(found: StoredHistory) -> tuple[str, str] | None:

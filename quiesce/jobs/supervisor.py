@@ -337,6 +337,8 @@ def main() -> None:
             platform.processor()  # SDKs would otherwise start a process for it in each server.
             gc_control.freeze()
             gc.enable()
+            if not context.has_private_root:
+                temporary_files.choose_place(context.root)
             with temporary_files.cleaning_up(context.root):
                 ServerSupervisor(channel, specs, context, interpreter).run(trainer_pid)
 

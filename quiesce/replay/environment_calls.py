@@ -40,7 +40,7 @@ from quiesce.replay.environments import (
     Origin,
     SavedState,
 )
-from quiesce.replay.file_changes import Listing, listing_before
+from quiesce.replay.file_changes import Stamps, stamps_before
 from quiesce.replay.mailbox import Mailbox
 from quiesce.replay.step_values import Ending
 from quiesce.replay.steps import StepCall, release_generators
@@ -200,7 +200,7 @@ class EnvironmentCall(StepCall):
         self._inputs = call_inputs.of_step(functools.partial(print, *arguments.values.values()))
         self.identity = self._digest + self._inputs
         self._in_thread: InThread = _here
-        self._files_before: Listing = {}
+        self._files_before: Stamps = {}
         self._has_session = True
         self._given = Given({})
         self.was_closed = False
@@ -306,7 +306,7 @@ class EnvironmentCall(StepCall):
 
     def _note_state_before(self) -> None:
         try:
-            self._files_before = listing_before(self.run.temporary_files.roots())
+            self._files_before = stamps_before(self.run.temporary_files.roots())
             self._given = Given(
                 self._passed_in(), self.environment.target, self._arguments.max_objects
             )

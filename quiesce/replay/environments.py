@@ -26,7 +26,7 @@ from quiesce.participants.local.sessions import Declaration
 from quiesce.participants.local.sharing import Untrusted
 from quiesce.participants.local.states import Export, StateExporter
 from quiesce.replay.advice import advise
-from quiesce.replay.file_changes import Change, FileHistory, Listing
+from quiesce.replay.file_changes import FileHistory, Stamps, changed_since, listing
 from quiesce.replay.step_values import Ending
 from quiesce.storage.journal import binary_deltas
 from quiesce.storage.journal.blobs import has_reference
@@ -61,6 +61,8 @@ class SavedState(msgspec.Struct, frozen=True, omit_defaults=True):
         connections: The attributes in `leave_out` that only `attach` brings back.
         reply: The pickled result, if it refers to the object itself.
         folder: The run's temporary folder, if the state has files in it or names it.
+        files: The changes of those files, which `FileHistory` encodes.
+        trees: The entries of that folder that are restored whole.
     """
 
     delta: bytes | None = None
@@ -71,7 +73,8 @@ class SavedState(msgspec.Struct, frozen=True, omit_defaults=True):
     connections: tuple[str, ...] = ()
     reply: bytes | None = None
     folder: str = ""
-    files: Sequence[Change] = ()
+    files: Sequence[Any] = ()
+    trees: Sequence[str] = ()
     has_read_clock: bool = False
 
     def as_header(self) -> tuple[str, str]:
@@ -237,7 +240,7 @@ class Environment:
     # -- saving ----------------------------------------------------------------------------------
 
     def export(
-        self, call: Any, ending: Ending, arguments: Mapping[str, Any], files_before: Listing
+        self, call: Any, ending: Ending, arguments: Mapping[str, Any], files_before: Stamps
     ) -> SavedState:
         """Return what a call has left. Any exception means that this cannot be saved."""
         in_reply = references.mutable_ids(ending.value)
@@ -259,13 +262,15 @@ class Environment:
         if any(key in export.data or key in (reply or b"") for key in keys):
             raise Untrusted("its state contains a key")
         files = self.run.temporary_files
-        changes = self._files.changes(files_before, files.roots(), files.path, keys)
-        if call.overlaps_any and changes:
+        found = listing(files.roots())
+        changed = changed_since(files_before, found, files.path)
+        if call.overlaps_any and changed:
             raise Untrusted("a call changes files while another one is running")
         if call.overlaps_own:
             if export.plain != self._plain or export.has_reply or reply is not None:
                 raise Untrusted("a call changes it while another one is running")
             return SavedState(is_closed=self.is_closed, has_read_clock=call.has_read_clock)
+        changes, trees = self._files.changes(found, changed, files.path, export.data, keys)
         # A call after `close` has opened no new session unless it has changed the state.
         self.is_closed |= call.was_closed and export.plain == self._plain
         delta = binary_deltas.encode(export.data, self._pickle)
@@ -280,8 +285,9 @@ class Environment:
             is_closed=self.is_closed,
             connections=tuple(name for name in left_out if left_out[name] is not first.get(name)),
             reply=reply,
-            folder=files.path if changes or files.are_named_in([export.data]) else "",
+            folder=files.path if trees or files.are_named_in([export.data]) else "",
             files=changes,
+            trees=trees,
             has_read_clock=call.has_read_clock,
         )
 
@@ -297,7 +303,8 @@ class Environment:
         if saved.folder:
             if not self.run.temporary_files.reclaim(saved.folder):
                 raise Untrusted("its temporary folder is in use, or has another path here")
-            self._files.apply(list(saved.files))
+            if saved.files or saved.trees:
+                self._files.apply(saved.files, saved.trees)
         if saved.delta is None and not saved.is_gone:
             return None
         self._saved = saved

@@ -5,7 +5,8 @@ that folder. The folder has the sticky bit for as long as nothing else may need 
 unlocked folder with that bit was left by a process that has died, and is moved aside. Any other
 folder stays where it is, and the run takes random names.
 
-In a job, an empty file beside such a folder names that job, which deletes what is left at its end.
+A job keeps these folders in one place through all its restarts, because prompts and states name
+them. An empty file beside such a folder names that job, which deletes what is left at its end.
 """
 
 from __future__ import annotations
@@ -33,10 +34,13 @@ _PERMANENT = 0o711  # A command that runs as another user has to reach what it i
 _REPLACEABLE = _PERMANENT | stat.S_ISVTX
 _FOLDER_NAME = re.compile(r"/(q[a-z2-7]{10})\b")
 MAX_RETAINED = 64
+PLACE_FILE = ".temp_place"  # in a job's folder; it has the path of that place
+OWN_PLACE = ".temp"  # the place in a job's folder, for a job whose TMPDIR may vanish for good
 _LOCKED: dict[str, _Folder] = {}  # by name
 # The folders of cancelled runs stay locked, because a cache of this process may be in one of them.
 _RETAINED = deque["_Folder"]()
 _job_suffix = ""  # of the files that name this process's job
+_places: dict[str, str] = {}  # the place of this process's job, by the temporary folder
 
 
 class _Folder:
@@ -79,10 +83,10 @@ class TemporaryFiles:
         self._lock = threading.RLock()
 
     def folder(self, parent: str) -> str | None:
-        """Return the run's folder, which the first call creates in `parent`, if it can have one."""
+        """Return the run's folder for `parent`, if it can have one. The first call creates it."""
         with self._lock:
             if self._folder is None and self._seed:
-                path = os.path.join(parent, f"q{_letters(self._seed)[:10]}")
+                path = os.path.join(place_for(parent), f"q{_letters(self._seed)[:10]}")
                 try:
                     self._folder = Context().run(_claim, path)
                 except OSError:
@@ -180,6 +184,59 @@ def note_shared(path: str) -> None:
             folder.make_permanent()
 
 
+def place_for(temporary_folder: str) -> str:
+    """Return where runs keep their folders, if `tempfile` would use this one."""
+    return _places.get(temporary_folder, temporary_folder)
+
+
+def job_name(root: Path) -> str:
+    return _letters(os.path.realpath(root))[:10]
+
+
+def choose_place(root: Path) -> None:
+    """Record where a job's runs keep their folders, unless an earlier start has.
+
+    That is the temporary folder, if a later start could create it again. One that a scheduler has
+    made for a single allocation may be out of reach by then, so the job's own folder is used.
+    """
+    place = tempfile.gettempdir()
+    can_return = (
+        os.access(os.path.dirname(place), os.W_OK)
+        or os.path.ismount(place)
+        or os.stat(place).st_uid != os.geteuid()  # It is the machine's, as /tmp is.
+    )
+    has_begun = any(root.glob("snapshot_*"))  # An earlier release has used the temporary folder.
+    with contextlib.suppress(OSError), (root / PLACE_FILE).open("xb") as file:
+        file.write(os.fsencode(place if can_return or has_begun else OWN_PLACE))
+
+
+def place_of(root: Path) -> Path:
+    """Return the recorded place of the job in `root`. Raises OSError."""
+    if not (recorded := durable.read_file(root / PLACE_FILE, limit_bytes=1 << 12)):
+        raise FileNotFoundError(root / PLACE_FILE)
+    return root.absolute() / os.fsdecode(recorded)
+
+
+@contextlib.contextmanager
+def in_place_of(root: Path) -> Iterator[None]:
+    """Give the runs in the block the temporary paths of the job in `root`, if that is possible."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):
+            if not (place := place_of(root)).is_dir():
+                place.mkdir(_PERMANENT, parents=True, exist_ok=True)
+                stack.callback(_remove_if_empty, place)
+            # Its owner could replace the folders in it.
+            if place.stat().st_uid in (0, os.geteuid()) and os.access(place, os.W_OK | os.X_OK):
+                _places[tempfile.gettempdir()] = str(place)
+                stack.callback(_places.clear)
+        yield
+
+
+def _remove_if_empty(folder: Path) -> None:
+    with contextlib.suppress(OSError):
+        folder.rmdir()
+
+
 @contextlib.contextmanager
 def cleaning_up(root: Path) -> Iterator[None]:
     """Delete, after the block, the folders of this job's runs that have ended without a result.
@@ -187,13 +244,14 @@ def cleaning_up(root: Path) -> Iterator[None]:
     Its workers must be forked within the block, and have ended by then.
     """
     global _job_suffix  # noqa: PLW0603
-    _job_suffix = f".{_letters(os.path.realpath(root))[:10]}"
-    try:
-        yield
-    finally:
-        with contextlib.suppress(OSError):
-            for marker in Path(tempfile.gettempdir()).glob(f"q*{_job_suffix}"):
-                _delete(str(marker.with_suffix("")))
+    _job_suffix = f".{job_name(root)}"
+    with in_place_of(root):
+        try:
+            yield
+        finally:
+            with contextlib.suppress(OSError):
+                for marker in Path(place_for(tempfile.gettempdir())).glob(f"q*{_job_suffix}"):
+                    _delete(str(marker.with_suffix("")))
 
 
 def _delete(path: str) -> None:
@@ -229,6 +287,8 @@ def _claim(path: str) -> _Folder:
             aside = f"{path}-{os.urandom(4).hex()}"
             _own(aside)
             os.rename(path, aside)
+    if os.path.dirname(path) in _places.values():  # Other servers of the job may have removed it.
+        os.makedirs(os.path.dirname(path), _PERMANENT, exist_ok=True)
     os.mkdir(path, _PERMANENT)
     folder = _Folder(path)
     folder.moved_aside = aside

@@ -7,6 +7,7 @@ snapshot stays intact and a kill loses nothing.
 To change the stored form of a record, add a conversion to `CONVERSIONS`, and pass each record of
 that kind through `upgraded` where it is decoded. What needs more than one record has a module:
 
+    file_changes      the files of checkpointed objects, before their trees were saved
     files             layouts of files in a snapshot or a bucket
     local_histories   local rollouts that have no journal
     local_log         the log of local rollouts, before they used the row log

@@ -11,18 +11,16 @@ import contextlib
 import os
 import pickle
 import secrets
-import shutil
 import socket
 import subprocess
 import sys
-import tempfile
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.launching import loaded_code
+from quiesce.jobs.launching import leftovers, loaded_code
 from quiesce.jobs.launching.interpreter import InterpreterSettings
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.launching.servers import (
@@ -38,13 +36,13 @@ from quiesce.jobs.workers import worker_monitor
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
+from quiesce.replay.temporary_files import job_name
 from quiesce.servers.http.listening import UNIX, serving
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 
-MAX_FOLDER_CHARS = 60  # the path of a Unix socket has at most 107 bytes, and 103 on macOS
 ALL_UP = b"."
 
 
@@ -71,13 +69,8 @@ class LocalLauncher(Launcher):
 
     @contextlib.asynccontextmanager
     async def connected(self, sink: CaptureSink) -> AsyncIterator[Self]:
-        parent = tempfile.gettempdir()
-        folder = tempfile.mkdtemp(
-            prefix="quiesce-", dir=parent if len(parent.encode()) < MAX_FOLDER_CHARS else "/tmp"
-        )
         async with contextlib.AsyncExitStack() as stack:
-            stack.callback(shutil.rmtree, folder, ignore_errors=True)
-            sockets = UnixSockets(Path(folder))
+            sockets = UnixSockets(stack.enter_context(leftovers.socket_folder()))
             token = secrets.token_hex(32)
             context = ServerContext(
                 self.root,
@@ -123,9 +116,10 @@ class SupervisorProcess:
         self, specs: Sequence[ServerSpec], context: ServerContext, interpreter: InterpreterSettings
     ) -> None:
         self._launch_message = pickle.dumps((sys.path, sys.argv, list(specs), context, interpreter))
-        self._command = [sys.executable, *interpreter.flags, "-P", "-m", "quiesce.jobs.supervisor"]
+        self._command = [sys.executable, *interpreter.flags, "-P", "-m", leftovers.SUPERVISOR]
         # A restarted supervisor gets the same, whatever the trainer has changed since.
-        self._environment = interpreter.environment()
+        self._job = job_name(context.root)
+        self._environment = interpreter.environment() | {leftovers.JOB_VARIABLE: self._job}
         self._folder = os.getcwd()
         self._stdin = None if context.is_interactive else subprocess.DEVNULL
         self._process: subprocess.Popen[bytes] | None = None
@@ -157,6 +151,8 @@ class SupervisorProcess:
 
     async def _spawn(self) -> None:
         """Start the supervisor process, and send it the servers to run."""
+        if self._process is None:  # An earlier start may have been killed with its supervisor.
+            await to_daemon(leftovers.end_orphans, self._job, None)
         self._channel, theirs = socket.socketpair()
         self._channel.setblocking(False)
         with theirs:
@@ -206,4 +202,5 @@ class SupervisorProcess:
         with contextlib.suppress(OSError):
             self._channel.shutdown(socket.SHUT_RDWR)
         self._channel.close()
-        await to_daemon(self._process.wait)
+        if self._process.returncode is None and await to_daemon(self._process.wait):
+            await to_daemon(leftovers.end_orphans, self._job, self._process.pid)

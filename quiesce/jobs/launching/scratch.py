@@ -13,6 +13,7 @@ from quiesce.jobs.launching.local_launcher import LocalLauncher
 from quiesce.jobs.launching.servers import ServerSpec
 from quiesce.jobs.sandboxes import SAVE_POINTS
 from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.replay.temporary_files import PLACE_FILE, place_of
 
 
 @contextlib.asynccontextmanager
@@ -26,10 +27,17 @@ async def scratch_servers(
     specs = [evolve(spec, private_paths=(*spec.private_paths, folder)) for spec in specs]
     with tempfile.TemporaryDirectory(prefix="quiesce-fork-") as root:
         _share_sandbox_states(folder, Path(root))
+        _share_temporary_paths(folder, Path(root))
         launcher = LocalLauncher(specs, Path(root), job_folder=folder if rescores else None)
         async with launcher.connected(plane) as servers:
             await servers.start()
             yield servers
+
+
+def _share_temporary_paths(folder: Path, root: Path) -> None:
+    """Give servers with another root the temporary paths that the run's saved states name."""
+    with contextlib.suppress(OSError):
+        (root / PLACE_FILE).write_bytes(bytes(place_of(folder)))
 
 
 def _share_sandbox_states(folder: Path, root: Path) -> None:

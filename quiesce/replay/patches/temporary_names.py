@@ -17,6 +17,7 @@ from quiesce.replay.patches.attribution import (
     is_in_step,
 )
 from quiesce.replay.patches.replacing import replace
+from quiesce.replay.temporary_files import place_for
 
 
 def install() -> None:
@@ -43,7 +44,7 @@ def _sanitize_params(real: Any) -> Any:
         prefix, suffix, parent, kind = real(prefix, suffix, given)
         folder = _folder_of_run() if given is None else None
         # The agent may have set `tempfile.tempdir` since the folder was created.
-        if folder and os.path.dirname(folder) == os.fsdecode(parent).rstrip("/"):
+        if folder and os.path.dirname(folder) == place_for(os.fsdecode(parent).rstrip("/")):
             parent = os.fsencode(folder) if kind is bytes else folder
         return prefix, suffix, parent, kind
 

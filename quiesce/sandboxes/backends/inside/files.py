@@ -351,7 +351,7 @@ def _describe_change(key: Any, status: os.stat_result | None) -> Message:
     `key` is (path, its kind in the image, the first path with its inode, its stat fields).
     """
     path, was, same, stamped = key
-    seen: Message = {"node": {**_node(path, same, status), "was": was}, "stamp": str(stamped)}
+    seen: Message = {"node": {**node_of(path, same, status), "was": was}, "stamp": str(stamped)}
     size = seen["node"].get("size", 0)
     if status is not None and status.st_blocks * 512 < size:
         seen["sparse"] = list(chunks_with_data(path, size))
@@ -360,7 +360,7 @@ def _describe_change(key: Any, status: os.stat_result | None) -> Message:
     return seen
 
 
-def _node(path: bytes, same: bytes, status: os.stat_result | None) -> Message:
+def node_of(path: bytes, same: bytes, status: os.stat_result | None) -> Message:
     """Describe a file's type and metadata. A `status` of None means that it was deleted.
 
     `same` is the first path that the scan found with this inode. If `path` differs from `same`, it
@@ -447,27 +447,27 @@ def write(request: Message, data: bytes) -> tuple[Message, bytes]:
                 file.write(rest[:length])
             rest = rest[length:]
         else:
-            {"make": _make, "empty": _empty, "close": _set_metadata}[step](raw(path), what)
+            {"make": make, "empty": empty, "close": set_metadata}[step](raw(path), what)
     return {}, b""
 
 
-def _empty(path: bytes, node: Message) -> None:
+def empty(path: bytes, node: Message) -> None:
     """Clear a file but keep its inode, so that a process with it open sees the restored file."""
     if os.path.islink(path) or not os.path.isfile(path) or os.lstat(path).st_nlink > 1:
-        _make(path, node)
+        make(path, node)
     else:
         os.truncate(path, 0)
         os.truncate(path, node.get("size", 0))
 
 
-def _make(path: bytes, node: Message) -> None:
+def make(path: bytes, node: Message) -> None:
     """Replace what is at the path with the node: a zeroed file, folder, link or nothing."""
     kind, is_dir = node["kind"], os.path.isdir(path) and not os.path.islink(path)
     if kind == "socket" and os.path.lexists(path) and stat.S_ISSOCK(os.lstat(path).st_mode):
         return  # a process may listen on it
     if is_dir:
         if kind == "dir" and node.get("was") != "replaced":
-            os.chmod(path, os.lstat(path).st_mode | 0o700)  # `_set_metadata` sets the final mode
+            os.chmod(path, os.lstat(path).st_mode | 0o700)  # `set_metadata` sets the final mode
             return
         _remove_folder(path)
     if kind == "file" and node.get("was") == "dir" and path in mounts():  # such as /etc/hosts
@@ -504,7 +504,7 @@ def _remove_folder(path: bytes) -> None:
         os.rmdir(folder)
 
 
-def _set_metadata(path: bytes, node: Message) -> None:
+def set_metadata(path: bytes, node: Message) -> None:
     """Set the path's owner, extended attributes, mode and mtime to those of the node."""
     if "owner" not in node:
         return

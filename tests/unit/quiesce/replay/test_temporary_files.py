@@ -102,3 +102,27 @@ def test_a_job_deletes_the_folders_that_nobody_needs(tmp_path, monkeypatch):
     left = {path.name for path in tmp_path.glob("*/*")}
     assert left == {"finished", "killed after its result", "shared"}
     assert len(os.listdir(tmp_path)) == 3
+
+
+@pytest.mark.parametrize("can_be_created", [True, False])
+def test_a_job_has_the_same_paths_with_another_temporary_folder(
+    tmp_path, monkeypatch, can_be_created
+):
+    (root := tmp_path / "job").mkdir()
+    access = os.access
+    monkeypatch.setattr(
+        os, "access", lambda at, mode: access(at, mode) and (can_be_created or at != str(tmp_path))
+    )
+    paths = []
+    for name in ("first", "second"):
+        (allocation := tmp_path / name).mkdir()
+        monkeypatch.setattr(tempfile, "tempdir", str(allocation))
+        temporary_files.choose_place(root)
+        with temporary_files.in_place_of(root):
+            files = TemporaryFiles("seed")
+            paths.append(Path(files.folder(tempfile.gettempdir())))
+            files.close(has_result=True)
+        allocation.rmdir()
+    assert paths[0] == paths[1]
+    assert paths[0].is_relative_to(tmp_path / "first" if can_be_created else root)
+    assert list(tmp_path.rglob("*")) == [root, root / temporary_files.PLACE_FILE]
