@@ -39,6 +39,12 @@ class _Pickler(pickle.Pickler):
         if kind.__reduce__ is BaseException.__reduce__ and inspect.isfunction(kind.__init__):
             # The default unpickling calls the constructor, which may take other arguments.
             return copyreg.__newobj__, (kind, *obj.args), vars(obj)  # type: ignore[attr-defined]
+        forwards = hasattr(kind, "__getattr__") and not isinstance(obj, type)
+        if forwards and not hasattr(kind, "__setstate__"):
+            # Unpickling would ask a wrapper for `__setstate__` before it has what it wraps.
+            reduced = obj.__reduce_ex__(5)
+            if type(reduced) is tuple and len(reduced) == 5 and kind not in copyreg.dispatch_table:
+                return *reduced, set_attributes
         return NotImplemented
 
 
@@ -108,6 +114,15 @@ def are_equal(first: Any, second: Any, outside: Named) -> bool:
         return dumps(first, outside) == dumps(second, outside)
     except Exception:  # noqa: BLE001  user classes may raise anything
         return False
+
+
+def set_attributes(obj: Any, state: Any) -> None:
+    """Load the state of an instance without `__setstate__`. Snapshots contain this name."""
+    own, slots = state if isinstance(state, tuple) else (state, {})
+    if own:
+        vars(obj).update(own)
+    for name, value in slots.items():
+        object.__setattr__(obj, name, value)
 
 
 def _outside(name: str) -> None:

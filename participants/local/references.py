@@ -63,6 +63,11 @@ _WRAPPED = ("__self__", "__func__", "fget", "func", "args", "keywords")
 # Each open block of `thread_frames` holds one of these locks.
 _loans: set[threading.Lock] = set()
 os.register_at_fork(after_in_child=_loans.clear)
+# No thread may count references while another one has a list of all objects.
+_counting = threading.RLock()
+os.register_at_fork(
+    before=_counting.acquire, after_in_parent=_counting.release, after_in_child=_counting.release
+)
 
 
 # -- counting references -------------------------------------------------------------------------
@@ -90,7 +95,8 @@ def is_value(obj: Any) -> bool:
         return all(map(is_value, obj))
     if isinstance(obj, _METHODS):
         return is_value(obj.__self__)
-    return not _is_followed(type(obj))
+    kind: Any = type(obj)
+    return not _is_followed(kind)
 
 
 class Walk:
@@ -142,7 +148,8 @@ class Walk:
 
     def shared(self) -> set[int]:
         """Return the ids of the found objects that something else refers to."""
-        totals = zip(self.found, map(sys.getrefcount, self.found.values()), strict=True)
+        with _counting:
+            totals = list(zip(self.found, map(sys.getrefcount, self.found.values()), strict=True))
         return {number for number, total in totals if total - _OWN_COUNT > self.counts[number]}
 
     def _next_level(self, level: list[Any]) -> tuple[list[Any], list[Any]]:
@@ -171,8 +178,7 @@ class Walk:
         parts = gc.get_referents(*level)
         if arrays := set(filter(is_array, kinds)):  # They do not report their references.
             for array in _of_kinds(level, arrays):
-                has_objects = array.base is None and array.dtype.kind == "O"
-                parts += array.flat if has_objects else [array.base]
+                parts += _parts_of_array(array)
         return parts
 
 
@@ -182,6 +188,11 @@ def _of_kinds(objects: list[Any], kinds: set[Any]) -> list[Any]:
 
 def _has_objects(items: Iterable[Any]) -> bool:
     return not SCALARS.issuperset(map(type, items))
+
+
+def _parts_of_array(array: Any) -> Iterable[Any]:
+    has_objects = array.base is None and array.dtype.kind == "O"
+    return list(array.flat) if has_objects else [array.base]
 
 
 def is_array(kind: type) -> bool:
@@ -196,11 +207,15 @@ def finished_work(generation: int) -> list[Any]:
     for loan in _loans.copy():
         if loan.acquire(timeout=_MAX_LOAN_WAIT_S):
             loan.release()
-    objects = [obj for number in range(generation + 1) for obj in gc.get_objects(number)]
-    kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, (FrameType, *_FUTURES))}
+    found = []
+    for number in range(generation + 1):
+        with _counting:
+            objects = gc.get_objects(number)
+            kinds = {it for it in set(map(type, objects)) if issubclass(it, (FrameType, *_FUTURES))}
+            found += _of_kinds(objects, kinds)
+            objects.clear()
     # The frame of a running function reports no references.
-    found = [obj for obj in _of_kinds(objects, kinds) if type(obj) is FrameType or obj.done()]
-    del objects
+    found = [obj for obj in found if type(obj) is FrameType or obj.done()]
     gc.collect(generation)
     return found
 
@@ -257,7 +272,7 @@ class Names:
     def resolve(self, name: Name) -> Any:
         """Return the object of this name. Raises LookupError."""
         root, *keys = name
-        obj = root if isinstance(root, type) else self._roots[root]
+        obj: Any = root if isinstance(root, type) else self._roots[root]
         for key in keys:
             if type(obj) in (dict, list, tuple) and type(key) in SCALARS:
                 obj = obj[key] if type(obj) is dict or type(key) is int else {}[key]
@@ -344,7 +359,7 @@ def _name_of(link: _Link | None) -> Name:
 
 def _parts(obj: Any, *, with_code: bool) -> dict[Any, Any]:
     """Return what an object refers to, except for scalars, by keys that hold in any process."""
-    kind = type(obj)
+    kind: Any = type(obj)
     parts: dict[Any, Any] = {}
     if issubclass(kind, _CODE):
         parts = _parts_of_code(obj) if with_code else {}
@@ -361,6 +376,10 @@ def _parts(obj: Any, *, with_code: bool) -> dict[Any, Any]:
             parts |= attributes(obj)
             if with_code and not libraries.is_library(kind):
                 parts["__class__"] = kind
+            if libraries.is_native(kind) and libraries.package_of(kind) in ("pandas", "numpy"):
+                # The rows and columns of a table refer to its parts, which only C fields hold.
+                hidden = _parts_of_array(obj) if is_array(kind) else gc.get_referents(obj)
+                parts |= {("field", at): part for at, part in enumerate(hidden)}
     return {key: part for key, part in parts.items() if type(part) not in SCALARS}
 
 

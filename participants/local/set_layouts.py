@@ -84,6 +84,6 @@ def _entries(members: set[Any] | frozenset[Any]) -> tuple[bytes, int]:
 
 def _table(members: set[Any] | frozenset[Any]) -> Table:
     entries, finger = _entries(members)
-    words = memoryview(entries).cast("n")
+    words = memoryview(entries).cast("l")
     removed = compress(range(len(words)), map(_REMOVED_HASH.__eq__, words[1::2]))
     return bytes(map(bool, words[::2])), list(removed), finger

@@ -8,6 +8,7 @@ If it has no name, or the call changes it without returning it, the state is not
 from __future__ import annotations
 
 import copy
+import copyreg
 import io
 import pickle
 from collections.abc import Collection, Iterator, Mapping, MutableSequence
@@ -88,6 +89,23 @@ class Loaded:
     def arrange_sets(self) -> None:
         if not all(set_layouts.arrange(*each) for each in self.layouts):
             raise Untrusted("one of its sets has another order after a load")
+
+
+@frozen
+class _Survey:
+    """What the state and the result refer to after a call. All numbers are ids.
+
+    Attributes:
+        shared: The objects that other code refers to, except for those that were known to be so.
+        in_reply: How often the result refers to each object that has several references.
+        reply_sets: How many of the walk's sets, from the first, are the result's.
+    """
+
+    walk: Walk
+    shared: set[int]
+    in_reply: dict[int, int]
+    in_both: set[int]
+    reply_sets: int
 
 
 class SharedObjects:
@@ -179,33 +197,38 @@ class SharedObjects:
         Args:
             finished: From `finished_work`, or None for the first try, which does nothing slow.
         """
-        outside = _ids(self._holder.outside())
         names = {n: self._names[n] for n in (self._names.keys() & self._snapshots) - changed}
-        known = len(names) - 1
-        while len(names) > known:  # The parts of a newly named object turn out to be shared too.
-            known = len(names)
-            walk = Walk(outside | names.keys()).below([returned])
-            in_reply = dict(walk.counts)
-            reply_sets = len(walk.sets)
-            walk.below([self._holder.target])
-            in_both = {n for n, count in in_reply.items() if walk.counts[n] > count} - outside
-            walk.below([[self._objects[number] for number in changed]])
-            walk.counts.subtract(changed)
-            walk.discount([self._objects, *(it for it in finished or () if type(it) is FrameType)])
-            shared = walk.shared() & changed
-            if finished:  # A future's result can be read again, which would show a change.
-                walk.discount(it for it in finished if type(it) is not FrameType)
-            shared |= walk.shared() - outside - names.keys()
-            names |= self._find_names(walk, shared, arguments, changed)
-            if finished is not None:
-                left = shared - names.keys() - self._objects.keys() - in_reply.keys()
-                missing = {n: walk.found[n] for n in left if not references.is_value(walk.found[n])}
-                names |= Names(self._roots({})).in_code(missing, walk.kinds, afresh=True)
-                del missing
-            found, set_references = walk.found, walk.sets
-            if len(names) > known:
-                del found, walk
+        while True:
+            survey = self._survey(returned, names, changed, finished or [])
+            new = self._find_names(survey, arguments, changed, afresh=finished is not None)
+            if not new:
+                return self._decide(survey, returned, names, changed)
+            names |= new  # Their parts may turn out to be shared too.
+            del survey
 
+    def _survey(
+        self, returned: Returned, named: Collection[int], changed: set[int], finished: list[Any]
+    ) -> _Survey:
+        outside = _ids(self._holder.outside())
+        walk = Walk(outside.union(named)).below([returned])
+        in_reply = dict(walk.counts)
+        reply_sets = len(walk.sets)
+        walk.below([self._holder.target])
+        in_both = {n for n, count in in_reply.items() if walk.counts[n] > count} - outside
+        walk.below([[self._objects[number] for number in changed]])
+        walk.counts.subtract(changed)
+        walk.discount([self._objects, *(it for it in finished if type(it) is FrameType)])
+        # A future's result can be read again, which would show a change.
+        shared = walk.shared() & changed
+        walk.discount(it for it in finished if type(it) is not FrameType)
+        shared |= walk.shared().difference(outside, named)
+        return _Survey(walk, shared, in_reply, in_both, reply_sets)
+
+    def _decide(
+        self, survey: _Survey, returned: Returned, names: dict[int, Name], changed: set[int]
+    ) -> tuple[Plan, str]:
+        found = survey.walk.found
+        shared = survey.shared
         problem = ""
         updated = sorted(shared & changed, key=lambda number: repr(self._names.get(number)))
         can_be_updated = references.mutable_ids(returned.value) if updated else ()
@@ -218,18 +241,20 @@ class SharedObjects:
             for number in shared - changed - names.keys()
             if not (references.is_value(found[number]) or _is_pickled_by_name(found[number]))
         ]
-        sets = [each() for each in set_references]
+        sets: list[Any] = [each() for each in survey.walk.sets]
         layouts = [(each, set_layouts.layout_of(each)) for each in sets]
         has_reply = (
-            any(layout for _, layout in layouts[:reply_sets])
-            or not all(references.is_value(found[number]) for number in in_both)
-            or any(number in names or number in updated for number in in_reply)
+            any(layout for _, layout in layouts[: survey.reply_sets])
+            or not all(references.is_value(found[number]) for number in survey.in_both)
+            or any(number in names or number in updated for number in survey.in_reply)
         )
         layouts = [each for each in layouts if each[1]]
-        if nameless or layouts:  # A class's own hooks may leave these out of the pickle.
+        newly_named = names.keys() - self._names.keys() - survey.in_reply.keys()
+        if nameless or layouts or newly_named:  # A class may leave these out of its pickle.
             stored: set[int] = set()
             self._holder.export(ids=stored)
-            stored.update(updated, map(id, sets[:reply_sets]))
+            stored.update(updated, map(id, sets[: survey.reply_sets]))
+            names = {n: name for n, name in names.items() if n in stored or n not in newly_named}
             layouts = [each for each in layouts if id(each[0]) in stored]
             for obj in nameless:
                 if id(obj) in stored:
@@ -244,18 +269,22 @@ class SharedObjects:
         return plan, problem
 
     def _find_names(
-        self, walk: Walk, wanted: set[int], arguments: Mapping[str, Any], changed: set[int]
+        self, survey: _Survey, arguments: Mapping[str, Any], changed: set[int], *, afresh: bool
     ) -> dict[int, Name]:
         """Name shared objects that the state or the result has got during the call."""
-        wanted = wanted - self._objects.keys()
-        found = Names(self._roots({})).in_code(
-            {number: walk.found[number] for number in wanted}, walk.kinds
-        )
+        walk = survey.walk
+        finder = Names(self._roots({}))
+        wanted = survey.shared - self._objects.keys()
+        found = finder.in_code({number: walk.found[number] for number in wanted}, walk.kinds)
         left = {n for n in wanted - found.keys() if not references.is_value(walk.found[n])}
-        starts = [(("arguments",), arguments), (("instance",), self._instance)]
+        starts: list[tuple[Name, Any]] = [(("arguments",), arguments)]
+        starts.append((("instance",), self._instance))
         starts += [(("state", key), part) for key, part in self._holder.left_out().items()]
         starts += [(self._names[n], self._objects[n]) for n in self._names.keys() - changed]
-        return found | references.names_below(starts, left, {id(self._holder.target), *changed})
+        found |= references.names_below(starts, left, {id(self._holder.target), *changed})
+        # A result needs no name, because whatever has computed it may still refer to it.
+        missing = {n: walk.found[n] for n in left.difference(found, survey.in_reply) if afresh}
+        return found | finder.in_code(missing, walk.kinds, afresh=True)
 
     def _described(self, obj: Any) -> str:
         place = self._names.get(id(obj)) or self._places({id(obj)}).get(id(obj), ())
@@ -301,18 +330,21 @@ class SharedObjects:
         except LookupError:
             raise Untrusted("an object that it shares with other code is missing") from None
         changed = originals[: len(changed_copies)]
-        uncompared = {**outside, **{f"changed {at}": obj for at, obj in enumerate(changed)}}
-        copies = [*changed_copies, *pickles.loads(saved.copies, outside, changed)]
-        for at, (name, original) in enumerate(zip(names, originals, strict=True)):
-            if at < len(changed):
-                is_same = _is_alike(original, copies[at])
-            else:
+        differing = [
+            obj for obj, old in zip(changed, changed_copies, strict=True) if not _is_alike(obj, old)
+        ]
+        copies = pickles.dumps(originals[len(changed) :], outside, shared=changed)
+        if copies != saved.copies:  # Equal objects may have different pickles.
+            uncompared = {**outside, **{f"changed {at}": obj for at, obj in enumerate(changed)}}
+            both = (pickles.loads(each, outside, changed) for each in (copies, saved.copies))
+            for at, (new, old) in enumerate(zip(*both, strict=True), len(changed)):
                 # With `session=`, the loop also keeps values of its own there, such as timings.
-                is_loops = name[0] == "state" and self._holder.target is not self._instance
-                is_same = is_loops or pickles.are_equal(original, copies[at], uncompared)
-            if not is_same:
-                shared = self._described(original)
-                raise Untrusted(f"other code refers to {shared}, which differs from the saved one")
+                is_loops = names[at][0] == "state" and self._holder.target is not self._instance
+                if not (is_loops or pickles.are_equal(new, old, uncompared)):
+                    differing.append(originals[at])
+        if differing:
+            shared = self._described(differing[0])
+            raise Untrusted(f"other code refers to {shared}, which differs from the saved one")
         return Loaded(*pickles.loads(saved.state, outside, originals))
 
     def _with_names(self, data: bytes, *, has_reply: bool) -> bytes:
@@ -354,7 +386,8 @@ def _ids(named: pickles.Named) -> set[int]:
 
 def _is_pickled_by_name(obj: Any) -> bool:
     with suppress(Exception):  # The export reports what cannot be pickled.
-        return isinstance(obj.__reduce_ex__(5), str)
+        reduce = copyreg.dispatch_table.get(type(obj), lambda each: each.__reduce_ex__(5))
+        return isinstance(reduce(obj), str)
     return False
 
 
@@ -365,8 +398,9 @@ class _SnapshotPickler(pickle.Pickler):
     """Writes bytes that are only compared within this process, so code needs no name."""
 
     def reducer_override(self, obj: Any) -> Any:
-        is_opaque = references.is_opaque(type(obj)) and not libraries.is_library(obj)
-        is_opaque |= isinstance(obj, ModuleType) or libraries.is_stateless(type(obj))
+        kind: Any = type(obj)
+        is_opaque = references.is_opaque(kind) and not libraries.is_library(obj)
+        is_opaque |= isinstance(obj, ModuleType) or libraries.is_stateless(kind)
         return (int, (id(obj),)) if is_opaque else NotImplemented
 
 
@@ -416,6 +450,8 @@ def _is_alike(obj: Any, other: Any) -> bool:
 
 
 def _contents(obj: Any) -> Any:
+    if isinstance(obj, set):  # A copy could have another order.
+        return list(obj)
     is_container = references.is_array(type(obj)) or libraries.is_library(type(obj))
     return copy.copy(obj) if is_container else attributes(obj)
 

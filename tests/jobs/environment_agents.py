@@ -109,6 +109,18 @@ class Async:
         return self.held
 
 
+EMPTY = object()
+
+
+class WithConstant(Plain):
+    def reset(self):
+        self.held = [EMPTY] * TURNS
+
+    def act(self, action):
+        self.held[self.held.index(EMPTY)] = action
+        return noted(self.kind)
+
+
 class Unpicklable(Plain):
     def reset(self):
         super().reset()
@@ -341,6 +353,7 @@ KINDS = {
     "in_thread": Plain,
     "on_loop": Plain,
     "timed": Timed,
+    "constant": WithConstant,
     "async": Async,
     "unpicklable": Unpicklable,
     "database": Database,

@@ -202,5 +202,7 @@ class SupervisorProcess:
         with contextlib.suppress(OSError):
             self._channel.shutdown(socket.SHUT_RDWR)
         self._channel.close()
-        if self._process.returncode is None and await to_daemon(self._process.wait):
+        was_running = self._process.returncode is None
+        await to_daemon(self._process.wait)
+        if was_running and self._process.returncode:  # It could not end its descendants itself.
             await to_daemon(leftovers.end_orphans, self._job, self._process.pid)

@@ -214,12 +214,8 @@ def check_restores(turns):
     saved = [each for each in first.saved if each is not None]
     for skipped in range(1, len(saved) + 1):
         STEPS.clear()
-        try:
-            assert play(turns, Saver(saved[:skipped])) == expected
-        except Untrusted:  # A restore then makes all calls again, as without the declaration.
-            assert not STEPS
-        else:
-            assert len(STEPS) == len(turns) - skipped
+        assert play(turns, Saver(saved[:skipped])) == expected
+        assert len(STEPS) == len(turns) - skipped
 
 
 @settings(deadline=None)
@@ -324,7 +320,21 @@ def keeps_a_cached_object(env, _):
     return env.kept is cached_list()
 
 
+class Wrapper:
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+
+
+def forwards_attributes(env, _):
+    env.game = getattr(env, "game", Wrapper(Wrapper(Node())))
+    return env.game.parts == []
+
+
 SAVED = [
+    forwards_attributes,
     keeps_constants,
     pops_a_set,
     leaves_garbage,
