@@ -212,6 +212,25 @@ def has_thread_alarm() -> bool:
 
 
 @contextlib.contextmanager
+def interrupted_after(limit_s: float) -> Iterator[None]:
+    """Raise TimeoutError in a block that takes this long. Only the main thread can be reached."""
+
+    def interrupt(*_: object) -> None:
+        raise TimeoutError
+
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = _signal.signal(signal.SIGALRM, interrupt)  # The alarms of rollouts do not use it.
+    timer = _signal.setitimer(signal.ITIMER_REAL, limit_s)
+    try:
+        yield
+    finally:
+        _signal.setitimer(signal.ITIMER_REAL, *timer)
+        _signal.signal(signal.SIGALRM, before)
+
+
+@contextlib.contextmanager
 def ending_step_alarm() -> Iterator[None]:
     """Cancel an alarm that a step leaves set in its caller's thread, as a replay has none."""
     try:

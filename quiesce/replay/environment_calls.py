@@ -39,6 +39,7 @@ from quiesce.replay.environments import (
     InThread,
     Origin,
     SavedState,
+    on_loop,
 )
 from quiesce.replay.file_changes import Stamps, stamps_before
 from quiesce.replay.mailbox import Mailbox
@@ -100,8 +101,8 @@ def call_method(method: Method, function: Function, args: Any, kwargs: Any) -> A
     if (call := _call_for(method, function, args, kwargs)) is None:
         return function(*args, **kwargs)
     with contextlib.closing(call):
-        on_loop = call.run.loop.is_this_thread()
-        return call.result(call.record_now() if on_loop else call.record_from_thread())
+        is_on_loop = call.run.loop.is_this_thread()
+        return call.result(call.record_now() if is_on_loop else call.record_from_thread())
 
 
 async def await_method(method: Method, function: Function, args: Any, kwargs: Any) -> Any:
@@ -181,6 +182,7 @@ class EnvironmentCall(StepCall):
     has_drawn_ids = False
     has_read_clock = False
     is_executing = False
+    _reopens = False  # whether it repeats, with its key, the call that has opened a session
 
     def __init__(
         self, environment: Environment, method: Method, bound: Any, arguments: Arguments
@@ -199,7 +201,7 @@ class EnvironmentCall(StepCall):
         self._digest = digest(compared, "call")
         self._inputs = call_inputs.of_step(functools.partial(print, *arguments.values.values()))
         self.identity = self._digest + self._inputs
-        self._in_thread: InThread = _here
+        self._in_thread: InThread = on_loop
         self._files_before: Stamps = {}
         self._has_session = True
         self._given = Given({})
@@ -277,15 +279,19 @@ class EnvironmentCall(StepCall):
         """Restore what the call needs, and note on disk that it begins."""
         environment = self.environment
         must_mark = self._begin() or environment.attaches
+        self._reopens = environment.attaches and bool(self._key) and not environment.replayed_calls
         may_lack_session = self.closes and not self._needs_result
         if environment.attaches and not may_lack_session and (doubt := self._doubt()):
             environment.run_again(doubt)
         if not environment.origin.shares_arguments:  # Otherwise that waits for the end.
             await environment.close_predecessor(self._in_thread)
+        if self.run.has_stuck_thread:
+            environment.run_again("its old session does not respond")
         try:
             await environment.revive(self._in_thread)
         except Exception as error:  # noqa: BLE001  # the hooks are user code
-            if not may_lack_session or self.run.may_have_used_lost_session():
+            is_needed = not may_lack_session or self.run.has_stuck_thread
+            if is_needed or self.run.may_have_used_lost_session():
                 environment.run_again(f"its session is lost ({_described(error)})")
             self._has_session = False
             environment.is_closed = True
@@ -359,11 +365,15 @@ class EnvironmentCall(StepCall):
         if ending is None or self._is_cancelled:
             return step_values.UNSAVED
         self._require_key()
+        if self._reopens and ending.error is not None:
+            environment.run_again("its session may have expired")
         if not (environment.attaches or self.is_repeatable):
             self._check_session(has_failed=ending.error is not None)
         began_s = monotonic()
         outcome: Reply | Failure = await self._outside_run(lambda: self._outcome_of(ending))
         environment.is_slow_to_export = monotonic() - began_s > SLOW_EXPORT_S
+        if self._reopens:  # A cached result can outlast its session.
+            environment.phase = "detached"
         return outcome
 
     def _outcome_of(self, ending: Ending) -> Reply | Failure:
@@ -422,7 +432,7 @@ class EnvironmentCall(StepCall):
 
     def _require_key(self) -> None:
         """Run again if this repeat has not asked for a key, so the lost call may have applied."""
-        if self._owes_key and self.environment.attaches and not self.run.over:
+        if self._must_ask and self.environment.attaches and not self.run.over:
             self.environment.run_again(NO_KEY)
 
     def note_recorded_call(self) -> None:
@@ -466,7 +476,3 @@ class EnvironmentCall(StepCall):
 def _described(error: Exception) -> str:
     """Describe an error for the journal, which must not get the text of a user's exception."""
     return str(error) if isinstance(error, Untrusted) else type(error).__name__
-
-
-async def _here(work: Callable[[], Any]) -> Any:
-    return work()

@@ -26,6 +26,7 @@ from quiesce.participants.local.sessions import Declaration
 from quiesce.participants.local.sharing import Untrusted
 from quiesce.participants.local.states import Export, StateExporter
 from quiesce.replay.advice import advise
+from quiesce.replay.alarms import interrupted_after
 from quiesce.replay.file_changes import FileHistory, Stamps, changed_since, listing
 from quiesce.replay.step_values import Ending
 from quiesce.storage.journal import binary_deltas
@@ -373,7 +374,7 @@ class Environment:
                 if self.phase == "detached":
                     self.phase = "ready"
                     if not self.is_closed:
-                        await _call_hook(self.target, "attach", in_thread)
+                        await self._call_hook(self.target, "attach", in_thread)
                         self.run.unconfirmed_sessions.discard(self.name)
 
     # -- closing ---------------------------------------------------------------------------------
@@ -389,7 +390,7 @@ class Environment:
                 await self.revive(in_thread)
                 self.is_closed = True
                 with self.executing():
-                    await _call_hook(self.target, self.options.close, in_thread)
+                    await self._call_hook(self.target, self.options.close, in_thread)
         except Exception as error:  # noqa: BLE001  # the hooks are user code
             self._report_unclosed(error, was_attached=self.is_closed)
         self.is_closed = True
@@ -417,11 +418,28 @@ class Environment:
         try:
             old = await in_thread(self.origin.make)
             await in_thread(lambda: sharing.load_alone(Holder(old, self.options.leave_out), state))
-            await _call_hook(old, "attach", in_thread)
+            await self._call_hook(old, "attach", in_thread)
             was_attached = True
-            await _call_hook(old, self.options.close, in_thread)
+            await self._call_hook(old, self.options.close, in_thread)
         except Exception as error:  # noqa: BLE001  # the hooks are user code
             self._report_unclosed(error, was_attached=was_attached)
+
+    async def _call_hook(self, target: object, name: str, in_thread: InThread) -> None:
+        """Call a method, if the object has it, unrecorded. No time limit of the run counts it."""
+        if (method := getattr(type(target), name, None)) is None:
+            return
+        if inspect.iscoroutinefunction(method):
+            async with asyncio.timeout(HOOK_TIMEOUT_S):
+                await method(target)
+        elif in_thread is on_loop:
+            with interrupted_after(HOOK_TIMEOUT_S):
+                method(target)
+        else:
+            try:
+                async with asyncio.timeout(HOOK_TIMEOUT_S) as limit:
+                    await in_thread(functools.partial(method, target))
+            finally:
+                self.run.has_stuck_thread |= limit.expired()
 
     def _report_unclosed(self, error: Exception, *, was_attached: bool) -> None:
         """Warn of a failed `close`. A session that cannot be attached has usually ended."""
@@ -430,15 +448,9 @@ class Environment:
         report("Could not close a session of %s (%s).", kind, type(error).__name__)
 
 
-async def _call_hook(target: object, name: str, in_thread: InThread) -> None:
-    """Call one of the object's methods, if it has it, without recording the call."""
-    if (method := getattr(type(target), name, None)) is None:
-        return
-    if inspect.iscoroutinefunction(method):
-        async with asyncio.timeout(HOOK_TIMEOUT_S):  # No time limit of the run counts it.
-            await method(target)
-    else:
-        await in_thread(functools.partial(method, target))
+async def on_loop(work: Callable[[], Any]) -> Any:
+    """The `InThread` of an object that belongs to the event loop's thread."""
+    return work()
 
 
 @functools.cache

@@ -106,6 +106,7 @@ class Scheduler(RunState):
     has_skipped_step = False  # whether it has taken the outcome of a user's step from its journal
     has_attached_tool = False  # whether it has called a tool whose session outlives a crash
     repeats_ids = True  # whether an earlier run of its journal has drawn the same ids
+    has_stuck_thread = False  # whether a blocking hook has outlasted its limit in a thread
     # After a crash, this replaces it with a rerun. The flag says whether that executes its steps.
     on_rerun: Callable[[str, bool], object] | None = None
     # Called in any thread when a sleep or a time limit ends, with whether it is a limit.

@@ -246,7 +246,7 @@ class StepCall:
     _number: int = 0
     _key: str = field(default="", repr=False)
     _is_unsafe: bool = False  # whether the lost run may have left a server in an unknown state
-    _owes_key: bool = False  # whether it repeats a call that a crash kept from asking for its key
+    _must_ask: bool = False  # whether it repeats a call that a crash kept from asking for its key
     _is_marked: bool = False
     _shared_flags: mmap.mmap | None = None  # with its process: has it used a connection?
     random: Randomness | None = field(init=False)
@@ -373,7 +373,7 @@ class StepCall:
         if (marks := self.run.step_marks) is not None:
             key = marks.take_key(self._number, self._name_and_inputs)
             self._key = key or ""
-            self._owes_key = key == ""
+            self._must_ask = key == ""
             self._is_unsafe = key is None and marks.forbids_new_step
         return not self.is_repeatable and bool(self.run.has_noted(STEP_CONNECTION))
 
@@ -389,7 +389,7 @@ class StepCall:
     def key(self) -> str:
         """Return the call's key, and note on disk that a restore may repeat it with that."""
         _KEYED_FUNCTIONS.add(self._function)
-        self._owes_key = False
+        self._must_ask = False
         if not self._key:
             self._key = Context().run(os.urandom, 16).hex()
             if (marks := self.run.step_marks) is not None and os.getpid() == self.run.pid:
@@ -413,7 +413,7 @@ class StepCall:
         marks = run.step_marks
         # The error of a session that has expired can look like any other result.
         may_have_expired = run.has_unchecked_session and run.has_skipped_step and not self._key
-        may_apply_twice = (self._is_unsafe or self._owes_key) and not self.is_repeatable
+        may_apply_twice = (self._is_unsafe or self._must_ask) and not self.is_repeatable
         is_unsafe = may_have_expired or may_apply_twice
         if self._shared_flags is not None and os.getpid() != run.pid:
             self._shared_flags[0] = self.has_connected = True

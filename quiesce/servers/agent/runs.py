@@ -289,7 +289,9 @@ class LoopRun(ServerRun):
             scheduler.transport.calls.close()
             scheduler.fail_open_calls(httpx.TransportError(self.why_over))
         pause_s = 0.001
-        while scheduler.cancelled and scheduler.jobs.are_executing:
+        while (
+            scheduler.cancelled and scheduler.jobs.are_executing and not scheduler.has_stuck_thread
+        ):
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, 1.0)
         # The clean-up of a checkpointed object was skipped, but not that of any other step.
