@@ -82,7 +82,8 @@ def test_a_run_keeps_the_results_of_its_tail(model, tmp_path, url, has_earlier_s
         assert folder.run(*flags, "--limit", 1)[0] == 0
     model.holds = lambda prompt, turn: (prompt, turn) == ("st3/0", 2)
     with folder.start(*flags) as process:
-        wait_until(lambda: model.held and len(folder.results()) == 3 and 2 in saved_turns(url))
+        wait_until(lambda: model.held and len(folder.results()) == 3 and saved_turns(url))
+        wait_until(lambda: any((it.rollout_id, it.turns) == ("p3_g0", 2) for it in read(url)))
         kill(process, model)
     shutil.rmtree(folder.out)
     assert len(list(tmp_path.glob(f"bucket/snapshots/*00000{1 + has_earlier_start}-*"))) == 1
