@@ -183,6 +183,8 @@ def _requests(job: Execution, plain: Execution, lost: list[Completion]) -> Failu
     ours, theirs = (Counter(map(json.dumps, it.machine.commands())) for it in (job, plain))
     was_killed = any(it.kind in faults.KILLS for it in job.faults)
     excused = _may_repeat_commands(job)
+    if job.machine.case.setup.tool == "function":  # A rollout replays up to a stream that is lost.
+        excused |= {it.caller for it in lost if "streams" in job.machine.case.setup.habits}
     for request in sorted((ours - theirs) + (theirs - ours)):
         command = json.loads(request)
         if (command["caller"], str(command["value"])) in lost_values:

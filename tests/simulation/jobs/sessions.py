@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from tests.simulation.jobs import faults
-from tests.simulation.jobs.execution import Execution, Fault
+from tests.simulation.jobs.execution import RESTART_S, Execution, Fault
 from tests.simulation.jobs.losses import may_start_over
 from tests.simulation.jobs.provider import Completion
 from tests.simulation.jobs.service import Session
@@ -57,7 +57,17 @@ def _may_be_left(
         or (caller.startswith("test") and job.record.outdated_extras > 0)
         or any(it.caller == caller and may_start_over(it, job) for it in lost)
         or any(_may_lose_track(session, kill, job) for kill in kills)
+        or _fails_after_repeated_opening(session, job)
     )
+
+
+def _fails_after_repeated_opening(session: Session, job: Execution) -> bool:
+    """Return whether it counts as gone, although only the repeat of its keyed opening was sent."""
+    setup = job.machine.case.setup
+    kills = (it for it in job.faults if it.kind in faults.KILLS)
+    is_repeat = any(0 < session.opened_s - it.ended_s <= RESTART_S + 1 for it in kills)
+    has_failed = session.calls[0].command["status"] >= 400
+    return setup.has_keys and not setup.has_attach and is_repeat and has_failed
 
 
 def _may_lose_track(session: Session, kill: Fault, job: Execution) -> bool:
