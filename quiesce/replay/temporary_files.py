@@ -35,7 +35,6 @@ _REPLACEABLE = _PERMANENT | stat.S_ISVTX
 _FOLDER_NAME = re.compile(r"/(q[a-z2-7]{10})\b")
 MAX_RETAINED = 64
 PLACE_FILE = ".temp_place"  # in a job's folder; it has the path of that place
-OWN_PLACE = ".temp"  # the place in a job's folder, for a job whose TMPDIR may vanish for good
 _LOCKED: dict[str, _Folder] = {}  # by name
 # The folders of cancelled runs stay locked, because a cache of this process may be in one of them.
 _RETAINED = deque["_Folder"]()
@@ -194,27 +193,19 @@ def job_name(root: Path) -> str:
 
 
 def choose_place(root: Path) -> None:
-    """Record where a job's runs keep their folders, unless an earlier start has.
+    """Record the temporary folder as the place of a job's runs, unless an earlier start has.
 
-    That is the temporary folder, if a later start could create it again. One that a scheduler has
-    made for a single allocation may be out of reach by then, so the job's own folder is used.
+    The job's own folder would not do, because a command there could find the user's repository.
     """
-    place = tempfile.gettempdir()
-    can_return = (
-        os.access(os.path.dirname(place), os.W_OK)
-        or os.path.ismount(place)
-        or os.stat(place).st_uid != os.geteuid()  # It is the machine's, as /tmp is.
-    )
-    has_begun = any(root.glob("snapshot_*"))  # An earlier release has used the temporary folder.
     with contextlib.suppress(OSError), (root / PLACE_FILE).open("xb") as file:
-        file.write(os.fsencode(place if can_return or has_begun else OWN_PLACE))
+        file.write(os.fsencode(tempfile.gettempdir()))
 
 
 def place_of(root: Path) -> Path:
     """Return the recorded place of the job in `root`. Raises OSError."""
     if not (recorded := durable.read_file(root / PLACE_FILE, limit_bytes=1 << 12)):
         raise FileNotFoundError(root / PLACE_FILE)
-    return root.absolute() / os.fsdecode(recorded)
+    return root.absolute() / os.fsdecode(recorded).rstrip("\r\n")
 
 
 @contextlib.contextmanager

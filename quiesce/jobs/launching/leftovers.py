@@ -19,7 +19,7 @@ JOB_VARIABLE = "QUIESCE_JOB"  # A supervisor's descendants inherit it, whatever 
 SUPERVISOR = "quiesce.jobs.supervisor"
 MAX_FOLDER_CHARS = 60  # the path of a Unix socket has at most 107 bytes, and 103 on macOS
 MAX_KILL_WAIT_S = 5.0
-_LOCKED_MARK = ".locked"
+_LOCKED_MARK = f".locked-on-{os.uname().nodename}"  # On NFS, other hosts see no lock.
 
 
 class _Process(NamedTuple):
@@ -56,10 +56,11 @@ def _processes(job: str) -> Iterator[_Process]:
     variable = f"{JOB_VARIABLE}={job}".encode()
     for folder in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError, ValueError):
+            # A new supervisor gets its session before the variable, so that is read first.
+            is_of_job = variable in (folder / "environ").read_bytes().split(b"\0")
             state, _, _, session = (folder / "stat").read_bytes().rpartition(b")")[2].split()[:4]
             if state != b"Z":
                 pid = int(folder.name)
-                is_of_job = variable in (folder / "environ").read_bytes().split(b"\0")
                 leads = is_of_job and pid == int(session)
                 is_supervisor = leads and SUPERVISOR.encode() in (folder / "cmdline").read_bytes()
                 yield _Process(pid, int(session), is_of_job, is_supervisor)

@@ -104,15 +104,11 @@ def test_a_job_deletes_the_folders_that_nobody_needs(tmp_path, monkeypatch):
     assert len(os.listdir(tmp_path)) == 3
 
 
-@pytest.mark.parametrize("can_be_created", [True, False])
-def test_a_job_has_the_same_paths_with_another_temporary_folder(
-    tmp_path, monkeypatch, can_be_created
-):
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_a_job_has_the_same_paths_with_another_temporary_folder(tmp_path, monkeypatch, is_chosen):
     (root := tmp_path / "job").mkdir()
-    access = os.access
-    monkeypatch.setattr(
-        os, "access", lambda at, mode: access(at, mode) and (can_be_created or at != str(tmp_path))
-    )
+    if is_chosen:
+        (root / temporary_files.PLACE_FILE).write_text(f"{tmp_path / 'chosen'}\n")
     paths = []
     for name in ("first", "second"):
         (allocation := tmp_path / name).mkdir()
@@ -124,5 +120,5 @@ def test_a_job_has_the_same_paths_with_another_temporary_folder(
             files.close(has_result=True)
         allocation.rmdir()
     assert paths[0] == paths[1]
-    assert paths[0].is_relative_to(tmp_path / "first" if can_be_created else root)
+    assert paths[0].is_relative_to(tmp_path / ("chosen" if is_chosen else "first"))
     assert list(tmp_path.rglob("*")) == [root, root / temporary_files.PLACE_FILE]
