@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -15,6 +16,8 @@ from quiesce.participants.local.fingerprints import SCALARS, Fingerprint
 from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.pickles import Holder
 from quiesce.participants.local.sharing import Loaded, Returned, SharedObjects, Untrusted
+
+_ADDRESS = re.compile(rb"\x8a\x06(.{6})", re.DOTALL)  # how `pickle` writes an integer of 6 bytes
 
 
 @frozen
@@ -120,6 +123,8 @@ class StateExporter:
             plain = self.holder.export(seen, in_state if in_reply else None)
         except Exception as error:
             raise Untrusted(str(error)) from error
+        if not self.has_hooks and _has_own_ids(plain, seen):
+            raise Untrusted("it has the `id` of one of its objects, which a load would change")
         fingerprint = None
         if self._outside is not None:
             fingerprint = self._fingerprint(seen)
@@ -263,6 +268,12 @@ class StateExporter:
             if isinstance(part, os.PathLike) or (type(part) is str and part.startswith(("/", "./")))
         )
         return [path for path in paths if not self.is_saved_path(path)]
+
+
+def _has_own_ids(data: bytes, instances: list[Any]) -> bool:
+    """Return whether a pickle has the address of one of its instances as an integer."""
+    numbers = {int.from_bytes(found, "little") for found in _ADDRESS.findall(data)}
+    return bool(numbers) and not numbers.isdisjoint(map(id, instances))
 
 
 def _has_views(instances: list[Any]) -> bool:

@@ -407,6 +407,16 @@ def exporter(parts):
     return StateExporter(Holder(session, ()), None, (), session)
 
 
+def test_a_state_with_the_id_of_its_own_object_is_not_saved():
+    state = exporter({"unit": Node(), "hits": {}})
+    state.begin_calls()
+    state.export(Outcome(None), {})
+    state.begin_calls()
+    state.holder.target.hits[id(state.holder.target.unit)] = 1
+    with pytest.raises(Untrusted, match="`id`"):
+        state.export(Outcome(None), {})
+
+
 def test_a_constant_that_differs_after_a_restart_is_noticed():
     state = exporter({"rules": (rules := {"size": 3})})
     state.begin_calls()
