@@ -215,8 +215,11 @@ def has_thread_alarm() -> bool:
 def interrupted_after(limit_s: float) -> Iterator[None]:
     """Raise TimeoutError in a block that takes this long. Only the main thread can be reached."""
 
+    class Expired(BaseException):
+        """A loop that retries after an OSError would catch a TimeoutError."""
+
     def interrupt(*_: object) -> None:
-        raise TimeoutError
+        raise Expired
 
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -225,6 +228,8 @@ def interrupted_after(limit_s: float) -> Iterator[None]:
     timer = _signal.setitimer(signal.ITIMER_REAL, limit_s)
     try:
         yield
+    except Expired:
+        raise TimeoutError from None
     finally:
         _signal.setitimer(signal.ITIMER_REAL, *timer)
         _signal.signal(signal.SIGALRM, before)

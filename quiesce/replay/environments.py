@@ -412,7 +412,7 @@ class Environment:
             is_closed = saved.is_closed
         if is_closed or self.options.close is None or self.origin.make is None:
             return
-        if self._is_in_copied_job:
+        if not self.run.owns_saved_sessions:
             return
         was_attached = False
         try:

@@ -106,6 +106,9 @@ class Scheduler(RunState):
     has_skipped_step = False  # whether it has taken the outcome of a user's step from its journal
     has_attached_tool = False  # whether it has called a tool whose session outlives a crash
     repeats_ids = True  # whether an earlier run of its journal has drawn the same ids
+    # Whether the sessions in its saved journal are open, and no other job's. A finished rollout's
+    # are closed, and their names may belong to other rollouts by now.
+    owns_saved_sessions = False
     has_stuck_thread = False  # whether a blocking hook has outlasted its limit in a thread
     # After a crash, this replaces it with a rerun. The flag says whether that executes its steps.
     on_rerun: Callable[[str, bool], object] | None = None

@@ -48,6 +48,7 @@ class StepMarks:
     Attributes:
         may_lack_step: Whether the lost run may have begun a step that the journal lacks.
         is_copy: Whether the file was copied, so that another job may still use its sessions.
+        is_own: Whether this folder's lost run has left the file, and so its sessions are open.
         keyless: The steps that this run has begun without a key.
     """
 
@@ -68,6 +69,7 @@ class StepMarks:
         self._exists = self._is_closed = False
         self._keys: dict[tuple[int, str], str] = {}  # of the steps to repeat, by number and inputs
         self.is_copy = False
+        self.is_own = False
         self.keyless: set[int] = set()
         if saved is not None:
             Context().run(self._take_over, saved, skips_steps=skips_steps)
@@ -131,7 +133,8 @@ class StepMarks:
             self.is_copy = True
             stamps = durable.read_file(self._stamps_name, MAX_STAMPS_BYTES, folder)
             # A command such as `chmod` changes the time too, but not the inode.
-            self.is_copy = not stamps.startswith(identity[: identity.index(b":") + 1])
+            self.is_own = stamps.startswith(identity[: identity.index(b":") + 1])
+            self.is_copy = not self.is_own
             # Otherwise the file is of other sessions, as if the rollout has run again elsewhere.
             if skips_steps and _stamp(identity, saved.beginning) in stamps:
                 lines = durable.read_file(self._name, MAX_BYTES, folder).split()

@@ -188,6 +188,10 @@ class SavedCalls:
         is_missing = any(entry.call and not (entry.abandoned or entry.no_turn) for entry in left)
         return is_missing and self._turns_before_new_call is None
 
+    def has_calls_to(self, servers: Container[str]) -> bool:
+        """Return whether the run has yet to repeat a saved call to one of these servers."""
+        return any(calls for (server, _), calls in self._left.items() if server in servers)
+
     def _series_of(self, server: str, route: str) -> tuple[str, str]:
         return server, "" if server in self._sessions else route.partition("?")[0]
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import random
 import subprocess
 import sys
@@ -50,6 +51,7 @@ class Service:
         self.sessions, self.by_key, self.hanging, self.hangs = {}, {}, set(), True
         self.calls = Counter()
         self.opened = Counter()
+        self.closed = Counter()  # also if the session was gone
         self.app = Starlette(routes=[Route("/{verb}", self._serve, methods=["POST"])])
 
     async def _serve(self, request):
@@ -64,6 +66,7 @@ class Service:
             self.opened[kind] += name not in self.sessions
             self.sessions.setdefault(name, [])
             await self._hang_if("in_open" in kind, kind)
+        self.closed.update([name] * (verb == "close"))
         if (held := self.sessions.get(name)) is None:
             return JSONResponse(None, 404)
         if verb == "close":
@@ -104,6 +107,9 @@ async def agent(task):
     try:
         for _ in range(TURNS):
             reply = await client.post(task["model"], json={"messages": messages})
+            if len(messages) > 2 * KILLED_AT and "STOPS_EARLY" in os.environ:
+                graded = await client.post("http://grader/read", json=session)
+                return float(len(graded.json()) == KILLED_AT)
             messages.append(reply.json()["choices"][0]["message"])
             acting = call("act", action=messages[-1]["content"])
             seen, *_ = await asyncio.gather(acting, *[call("exists") for _ in reads])
@@ -128,6 +134,8 @@ def new_job(folder, model, strict, lenient, **options):
         "strict": quiesce.Tool(url=strict, mode="attach", close=close),
         "lenient": quiesce.Tool(url=lenient, mode="attach", attach=attach, close=close),
     }
+    if grader := os.environ.get("GRADER"):
+        tools["grader"] = quiesce.Tool(url=grader, mode="stateless")
     return quiesce.Job(folder, agent=agent, model=model, tools=tools, on_error="return", **options)
 
 

@@ -1,6 +1,7 @@
 """Agents whose sessions are files, and whose opening or `attach` meets a crash or hangs."""
 
 import asyncio
+import contextlib
 import json
 import os
 import socket
@@ -34,7 +35,9 @@ class Session:
         if "hangs" in self.kind:
             silent, peer = socket.socketpair()
             with silent, peer:
-                silent.recv(1)
+                while True:
+                    with contextlib.suppress(OSError):
+                        silent.recv(1)
         Path(self.path).stat()
 
     def act(self):

@@ -1,8 +1,10 @@
 """Rollouts continue in their sessions on a running server, and no call applies twice."""
 
 import asyncio
+import contextlib
 import json
 import os
+import shutil
 import signal
 from types import SimpleNamespace
 
@@ -88,6 +90,33 @@ def test_a_rollout_that_has_run_again_keeps_its_new_session_through_further_cras
     assert not service.sessions
 
 
+@pytest.mark.parametrize("is_ahead", [False, True])
+def test_a_grader_reads_an_attached_session_only_if_that_is_not_ahead(tmp_path, is_ahead):
+    service = agents.Service()
+    with Model().running() as model, contextlib.ExitStack() as stack:
+        strict, lenient, grader = (stack.enter_context(served(service.app)) for _ in range(3))
+        script = f"import {agents.__name__} as it; it.main(['id lenient unclosed'])"
+        line = "-c", script, model.url, strict, lenient
+        for last in range(KILLED_AT, KILLED_AT + 1 + is_ahead):
+            model.holds = lambda _, turn, last=last: turn == last
+            with python(*line, cwd=tmp_path, env={"GRADER": grader}) as process:
+                wait_until(lambda: model.held)
+                servers = descendants(process.pid)
+                process.kill()
+                wait_until_gone(servers)
+            wait_until(lambda: not model.held)
+            if last == KILLED_AT:
+                shutil.copytree(tmp_path / "job", tmp_path / "synced", ignore=lambda *_: [".steps"])
+        (tmp_path / "job/.steps").rename(tmp_path / "synced/.steps")  # as after a power cut
+        shutil.rmtree(tmp_path / "job")
+        (tmp_path / "synced").rename(tmp_path / "job")
+        model.release()
+        with python(*line, cwd=tmp_path, env={"GRADER": grader, "STOPS_EARLY": ""}) as process:
+            code, out, err = finish(process)
+    assert code == 0, err
+    assert list(json.loads(out).values()) == [{"reward": 1, "ran_again": is_ahead}]
+
+
 async def test_only_a_call_without_a_key_is_at_risk_when_the_proxy_dies(tmp_path, model):
     kinds = ["id", "header", "header keyed in_call", "header in_call"]
     service = agents.Service()
@@ -107,6 +136,17 @@ async def test_only_a_call_without_a_key_is_at_risk_when_the_proxy_dies(tmp_path
     assert [(one.reward, one.ran_again) for [one] in groups] == [(1, False)] * 3 + [(1, True)]
     assert [service.opened[kind] for kind in kinds] == [1, 1, 1, 2]
     assert not service.sessions
+
+
+async def test_a_finished_rollout_that_starts_over_closes_no_session_twice(tmp_path, model):
+    service = agents.Service()
+    with served(service.app) as strict, served(service.app) as lenient:
+        urls = model.url, strict, lenient
+        for options in ({}, {"rescore": "rerun_tools"}):
+            async with agents.new_job(tmp_path, *urls, **options) as job:
+                [[rollout]] = await job.play(1, agents.tasks(*urls, ["id unclosed"]))
+            assert rollout.reward == 1
+    assert service.closed.total() == len(service.closed) == service.opened.total() > 1
 
 
 @pytest.mark.parametrize(("kind", "turn"), [("id", 2), ("id late", 0)])

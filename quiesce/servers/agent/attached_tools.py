@@ -53,15 +53,17 @@ class AttachedSessions:
         self._repeats: set[int] = set()  # the calls that an earlier run may have sent too
         self._names: dict[str, str] = {}  # of the sessions that this run has sent calls to
         self._closing: asyncio.Task[None] | None = None
+
+    def take_over(self) -> None:
+        """Become the run's sessions, and begin to close those that its new ids leave behind."""
+        run = self._run
         earlier_headers = run.last_headers
         run.last_headers = {}
-        saved = run.plan.journal
-        # A fork's parent, or the original of a copied job, may still use the saved sessions.
-        self._owns_saved = False
         run.attached = self
-        if saved is not None and run.follows_lost_run and (marks := run.open_step_marks()):
-            self._owns_saved = not marks.is_copy
-        if saved is not None and self._owns_saved and not run.repeats_ids:
+        if (saved := run.plan.journal) is None:
+            return
+        run.open_step_marks()
+        if run.scheduler.owns_saved_sessions and not run.repeats_ids:
             closing = self._close(saved, earlier_headers)
             self._closing = asyncio.create_task(closing, context=Context())
             _CLOSING.add(self._closing)
@@ -130,7 +132,7 @@ class AttachedSessions:
     async def confirm_if_used(self) -> None:
         """Check the sessions that this run has not called, if a step or tool may have read them."""
         run = self._run
-        if not (self._owns_saved and run.scheduler.may_have_used_lost_session()):
+        if not (run.follows_lost_run and run.scheduler.may_have_used_lost_session()):
             return
         record = run.journal.record()
         for server in sorted(self._unconfirmed & self._tools.keys()):
@@ -143,13 +145,15 @@ class AttachedSessions:
         """Close the sessions of a run that has ended, and that no other run continues."""
         run = self._run
         run.attached = None
+        if run.scheduler.step_marks is not None:  # No restore may close them a second time.
+            run.scheduler.step_marks.close()
         if self._closing is not None:
             await asyncio.wait([self._closing])
         await self._close(run.journal.record(), run.last_headers)
 
     async def _close(self, record: Record, headers: Mapping[str, httpx.Headers]) -> None:
         for server, hooks in self._tools.items():
-            is_own = self._owns_saved or server in self._names
+            is_own = self._run.scheduler.owns_saved_sessions or server in self._names
             if hooks.close is None or not is_own or not calls_with_last_ids(record, [server]):
                 continue
             try:

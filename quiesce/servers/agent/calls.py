@@ -249,6 +249,8 @@ class OutgoingCalls(CallSender):
         self._rebuilder = SessionRebuilder(run, self._send_with_retries) if run.recovering else None
         self._restored = dict(run.journal.revisions)  # the sessions that may need a rebuild
         self._attached = AttachedSessions(run, router) if router.attached else None
+        if self._attached is not None:
+            self._attached.take_over()
         self._live = run.scheduler.may_send  # calls are sent once this is set
         if not run.aligned:
             self._live = asyncio.Event()

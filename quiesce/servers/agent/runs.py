@@ -47,6 +47,7 @@ from quiesce.storage.journal.saved_calls import (
     ATTACHED_OBJECT,
     PICKLED_OBJECT,
     SavedCalls,
+    calls_with_last_ids,
     can_keep_sessions,
     for_rerun,
     has_live_calls,
@@ -428,6 +429,17 @@ class LoopRun(ServerRun):
         return self.scheduler.step_marks is not None and self.scheduler.step_marks.has_marks
 
     @property
+    def may_lag_sessions(self) -> bool:
+        """Whether a session that survives may have had a call that this run has not made."""
+        marks = self.scheduler.step_marks
+        if marks is not None and marks.forbids_new_step:
+            return True
+        tools = self._attached_tools
+        if self.saved_calls is not None and self.saved_calls.has_calls_to(tools):
+            return True
+        return any(call.unused for call in calls_with_last_ids(self.journal.record(), tools))
+
+    @property
     def has_keyless_call(self) -> bool:
         marks = self.scheduler.step_marks
         return marks is not None and any(number in marks.keyless for number in self.in_flight)
@@ -443,6 +455,7 @@ class LoopRun(ServerRun):
                 self.plan.journal,
                 skips_steps=self.follows_lost_run and self.plan.way != "rerun_with_steps",
             )
+            scheduler.owns_saved_sessions |= self.follows_lost_run and scheduler.step_marks.is_own
         return scheduler.step_marks
 
     def note_unsaved_tool(self, server: str) -> None:

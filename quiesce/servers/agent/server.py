@@ -328,6 +328,9 @@ class AgentServerCore(RunServer[LoopRun]):
         successor = self._new_run(request, plan)
         successor.reply, run.reply = run.reply, successor.reply
         successor.last_headers = run.last_headers
+        successor.scheduler.owns_saved_sessions = (
+            run.scheduler.owns_saved_sessions or run.has_step_marks
+        )
         run.scheduler.superseded = True
         return self._launch(successor)
 
@@ -405,6 +408,8 @@ class AgentServerCore(RunServer[LoopRun]):
         may_close = environments is not None or run.attached is not None
         if self._journal_log is not None and may_close and run.has_step_marks:
             await self._journal_log.sync()  # A power cut must not lead back into a closed session.
+        if not run.over and run.scheduler.may_have_used_lost_session() and run.may_lag_sessions:
+            run.diverge("it may have read a session that is ahead of its journal")
         if environments is not None and not run.over:
             await environments.close()
         if run.attached is not None and not run.over:
