@@ -70,7 +70,7 @@ class Plan:
 
 
 @frozen
-class Loaded:
+class LoadedState:
     """An unpickled state that is not yet the session's."""
 
     state: Any
@@ -78,13 +78,13 @@ class Loaded:
     contents: Collection[tuple[Any, Any]] = ()
     layouts: Collection[tuple[Any, set_layouts.Layout]] = ()
 
-    def update_shared(self) -> Loaded:
+    def update_shared(self) -> LoadedState:
         """Change the shared objects as the call did, and return what undoes that."""
         before = [(obj, _contents(obj)) for obj, _ in self.contents]
         layouts = [(obj, set_layouts.layout_of(obj)) for obj, _ in before if isinstance(obj, set)]
         for obj, contents in self.contents:
             _fill(obj, contents)
-        return Loaded(None, None, before, [(obj, it) for obj, it in layouts if it is not None])
+        return LoadedState(None, None, before, [(obj, it) for obj, it in layouts if it is not None])
 
     def arrange_sets(self) -> None:
         if not all(set_layouts.arrange(*each) for each in self.layouts):
@@ -309,7 +309,7 @@ class SharedObjects:
 
     # -- restoring -------------------------------------------------------------------------------
 
-    def loads(self, data: bytes, arguments: Mapping[str, Any], *, has_reply: bool) -> Loaded:
+    def loads(self, data: bytes, arguments: Mapping[str, Any], *, has_reply: bool) -> LoadedState:
         """Unpickle a state, with the objects of this run in place of their names.
 
         The session must be as it was before the call. It is not changed.
@@ -322,7 +322,7 @@ class SharedObjects:
         saved = msgspec.msgpack.decode(data, type=_Saved)
         outside = self._holder.outside()
         if saved.named is None:
-            return Loaded(pickles.loads(saved.state, outside))
+            return LoadedState(pickles.loads(saved.state, outside))
         finder = Names({**self._roots(arguments), "state": self._holder.parts()})
         names, changed_copies = pickles.loads(saved.named, outside)
         try:
@@ -345,7 +345,7 @@ class SharedObjects:
         if differing:
             shared = self._described(differing[0])
             raise Untrusted(f"other code refers to {shared}, which differs from the saved one")
-        return Loaded(*pickles.loads(saved.state, outside, originals))
+        return LoadedState(*pickles.loads(saved.state, outside, originals))
 
     def _with_names(self, data: bytes, *, has_reply: bool) -> bytes:
         """Convert a pickle with copies of everything, which releases up to 0.4.0 have stored."""

@@ -15,7 +15,7 @@ from quiesce.participants.local import libraries, pickles, references
 from quiesce.participants.local.fingerprints import SCALARS, Fingerprint
 from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.pickles import Holder
-from quiesce.participants.local.sharing import Loaded, Returned, SharedObjects, Untrusted
+from quiesce.participants.local.sharing import LoadedState, Returned, SharedObjects, Untrusted
 
 _ADDRESS = re.compile(rb"\x8a\x06(.{6})", re.DOTALL)  # how `pickle` writes an integer of 6 bytes
 
@@ -172,11 +172,11 @@ class StateExporter:
                 shared_before.arrange_sets()
         return loaded.reply
 
-    def _loads(self, export: Export, arguments: Mapping[str, Any]) -> Loaded:
+    def _loads(self, export: Export, arguments: Mapping[str, Any]) -> LoadedState:
         if not self.has_hooks:
             return self._shared.loads(export.data, arguments, has_reply=export.has_reply)
         loaded = pickles.loads(export.data, self.holder.outside())
-        return Loaded(*loaded[:2]) if export.has_reply else Loaded(loaded)
+        return LoadedState(*loaded[:2]) if export.has_reply else LoadedState(loaded)
 
     def _verify(self, export: Export, outside: OutsideState) -> None:
         """Raise `Untrusted` if the state just loaded may differ from the one that was saved."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from contextvars import Context
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import httpx
 from attrs import evolve
@@ -63,15 +63,20 @@ from quiesce.storage.journal.unrecorded import (
 from quiesce.util import open_files
 from quiesce.util.logs import logger
 
-if TYPE_CHECKING:
-    from quiesce.servers.agent.attached_tools import AttachedSessions
-
 log = logger("quiesce.gym.agent")
 
 ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
 _AFTER_A_CRASH = ("restored", "recovered")
 PARKED_AT = (GATE, STATELESS)
 STEP_POLL_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
+
+
+class _Sessions(Protocol):
+    """What the end of a run needs from its `AttachedSessions`."""
+
+    async def confirm_if_used(self) -> None: ...
+
+    async def close(self) -> None: ...
 
 
 class LoopRun(ServerRun):
@@ -97,7 +102,7 @@ class LoopRun(ServerRun):
     is_isolated = False
     may_leave_replay = False
     recover: Callable[[LoopRun, Record], object] | None = None
-    attached: AttachedSessions | None = None
+    attached: _Sessions | None = None
     root: Path | None = None
     judging: tuple[asyncio.Task[str], ...] = ()
 

@@ -23,7 +23,7 @@ from quiesce.participants.local.run import Outcome
 from quiesce.participants.local.sharing import Untrusted, load_alone
 from quiesce.participants.local.states import Export, StateExporter
 from tests.unit.participants.local.environments import STEPS
-from tests.unit.participants.local.test_states import NOTHING_REDONE, restored, turn
+from tests.unit.participants.local.restores import NOTHING_REDONE, restored, turn
 
 pytestmark = pytest.mark.usefixtures("clean_environments")
 

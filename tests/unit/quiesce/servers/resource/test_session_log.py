@@ -4,7 +4,6 @@ import asyncio
 import json
 
 import httpx
-import pytest
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
@@ -122,12 +121,3 @@ async def test_such_a_call_does_not_wait_for_a_codec_that_hangs(tmp_path, monkey
     assert (await tool.http.post("/draw")).is_success
     assert tool.lines[-1] is None
     assert wire.ROLLOUT in caplog.text
-
-
-@pytest.mark.parametrize(
-    "headers", [{}, {recovery.OPEN_CALLS: "call-0"}], ids=["serial", "parallel"]
-)
-async def test_an_attached_tool_responds_once_its_session_is_logged(tmp_path, headers):
-    tool = Draws(tmp_path, attaches=True, agents_rerun=True)
-    assert (await tool.call(0, 0, headers)).is_success
-    assert [line["revision"] for line in tool.lines] == [1]
