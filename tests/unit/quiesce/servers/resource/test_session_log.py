@@ -59,7 +59,7 @@ class Draws:
     def drop_session(self, rollout_id):
         self.drawn.pop(rollout_id, None)
 
-    async def call(self, run, revision, more_headers=()):
+    async def call(self, run, revision):
         headers = {
             wire.ROLLOUT: "r",
             wire.RUN: f"1.{run}",
@@ -67,7 +67,6 @@ class Draws:
             wire.REQUEST: f"call-{revision}",
             wire.EXPECT_REVISION: str(revision),
             **({recovery.RECOVERING: "yes"} if run else {}),
-            **dict(more_headers),
         }
         return await self.http.post("/draw", headers=headers)
 
