@@ -31,7 +31,7 @@ async def observe(task):
     with open(audit.handlers[0].baseFilename) as file:
         audited = file.read()
     return {
-        "variables": dict(os.environ),
+        "variables": {name: value for name, value in os.environ.items() if name != "QUIESCE_JOB"},
         "folders": [os.getcwd(), tempfile.gettempdir(), *sys.path],
         "command": [sys.executable, *sys.argv],
         "flags": [__debug__, sys.flags.utf8_mode, sys.dont_write_bytecode],
