@@ -199,7 +199,8 @@ def _may_repeat_commands(job: Execution) -> set[str]:
     """Return the rollouts that an outage makes repeat commands, as in a new session."""
     setup = job.machine.case.setup
     outages = job.machine.outages
-    if setup.tool == "function":  # A rollout that goes back replays its own code.
+    # A rollout that goes back replays its own code, and cannot rebuild overlapping calls.
+    if setup.tool == "function" or (setup.tool == "replay" and "parallel_tools" in setup.habits):
         failed = (it for it in job.machine.provider.samples() if failed_in_outage(it, job))
         refused = {caller for it in outages for caller, _ in it.refused if caller}
         return refused | {it.caller for it in failed}
