@@ -133,7 +133,8 @@ class SharedObjects:
 
     def _shared_now(self) -> tuple[_Objects, set[type]]:
         """Return the shared objects, with those of their parts that have several references."""
-        stops = _ids(self._holder.outside())
+        left_out = self._holder.outside()  # A walk stops only at objects with several references.
+        stops = _ids(left_out)
         walk = Walk(stops).below([self._holder.target])
         shared = {number: walk.found[number] for number in walk.shared() - stops}
         # A function in the state is a callback, which can change what its variables refer to.
@@ -209,7 +210,8 @@ class SharedObjects:
     def _survey(
         self, returned: Returned, named: Collection[int], changed: set[int], finished: list[Any]
     ) -> _Survey:
-        outside = _ids(self._holder.outside())
+        left_out = self._holder.outside()  # A walk stops only at objects with several references.
+        outside = _ids(left_out)
         walk = Walk(outside.union(named)).below([returned])
         in_reply = dict(walk.counts)
         reply_sets = len(walk.sets)

@@ -407,6 +407,19 @@ def exporter(parts):
     return StateExporter(Holder(session, ()), None, (), session)
 
 
+def test_what_a_connection_shares_is_no_part_of_the_state():
+    def with_connection(parts):
+        vars(session := Node()).update(parts)
+        return StateExporter(Holder(session, ("connection",)), None, (), session)
+
+    pool = []
+    state = with_connection({"id": 7, "connection": {"pool": pool}})
+    state.begin_calls()
+    export = state.export(Outcome(None), {})
+    (restored_state := with_connection({})).restore(export, {})
+    assert vars(restored_state.holder.target)["id"] == 7
+
+
 def test_a_state_with_the_id_of_its_own_object_is_not_saved():
     state = exporter({"unit": Node(), "hits": {}})
     state.begin_calls()
