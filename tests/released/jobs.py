@@ -203,7 +203,8 @@ def finish_and_check(folder: Path, source: Path = REPOSITORY) -> str:
         output = job.finish(recording.exit_code)
     print(output)
     if recording.prints:
-        assert prints_as_said(output, recording.prints)
+        # A summary now has the line `redone` only if something was, and in another place.
+        assert prints_as_said(output, re.sub(r"redone +\.\.\.", "", recording.prints))
         # Rollouts with equal hands make equal calls, so only the counts reveal a repetition.
         assert sorted(model.answered) == sorted(recording.remaining)
     else:
