@@ -11,9 +11,9 @@ from quiesce.participants.controller import recovery_steps
 from quiesce.participants.data_plane import plane as data_plane
 from quiesce.participants.gym.client import retire_queue
 from quiesce.replay import event_loop
-from quiesce.sandboxes.backends import workspace
+from quiesce.sandboxes.backends import failures, workspace
 from quiesce.sandboxes.backends.inside import shell
-from quiesce.sandboxes.program import attempt, commands, gateway, saver
+from quiesce.sandboxes.program import attempt, commands, gateway
 from quiesce.servers.hold import gate, writing
 from quiesce.servers.http import limits
 from quiesce.servers.resource import sessions
@@ -44,7 +44,7 @@ ROWS = [
     ("Recorded output of one command", f"{shell.RECORDED_BYTES // MIB} MiB"),
     ("Recorded output of one start", f"{commands.RUN_BYTES // MIB} MiB"),
     ("Changed files of one", f"{workspace.MAX_BYTES >> 30} GiB"),
-    ("Time to copy", f"{saver.SAVE_TIMEOUT_S:g} s"),
+    ("Time to copy", f"{failures.SAVE_TIMEOUT_S:g} s"),
     ("Wait for the other", f"{attempt.PATIENCE_S:g} s; {attempt.NESTED_PATIENCE_S:g} s"),
     ("Names or problems", gate.MAX_NAMES),
     ("Names or problems", strict.MAX_PROBLEMS),

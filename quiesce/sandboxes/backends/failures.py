@@ -1,10 +1,13 @@
-"""Whose fault a sandbox's failure is, and which failed starts are tried again."""
+"""Whose fault a sandbox's failure is, and what a start, a save and a stop do about one."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
 import re
+from collections.abc import Awaitable
+
+from attrs import evolve
 
 from quiesce.sandboxes.backends.port import (
     Launch,
@@ -15,6 +18,7 @@ from quiesce.sandboxes.backends.port import (
     State,
 )
 from quiesce.storage.disk.contents import Contents
+from quiesce.util.json_values import as_json
 from quiesce.util.logs import logger
 from quiesce.util.shielding import shield
 
@@ -22,6 +26,7 @@ log = logger("quiesce.sandbox")
 
 REGISTRY_PAUSES_S = (5.0, 15.0, 40.0, *[60.0] * 29)
 UNUSABLE_FOR_S = 600.0  # A build step may have failed only because a package mirror was down.
+SAVE_TIMEOUT_S = 900.0  # A rollout waits for its save point, so a copy that hangs must time out.
 MAX_IDLE_S = 60.0  # the longest wait for the model that is repeated for background processes
 
 # Engines exit with one status for all of these. The words are theirs, or the registry's error code.
@@ -121,3 +126,23 @@ async def start_sandbox(
             log.warning("A sandbox did not start. Retrying in %g s. %s", pause_s, error)
         await shield(sandbox.stop(launch.name))
         await asyncio.sleep(pause_s)
+
+
+async def saved_state(save: Awaitable[State]) -> State:
+    """Wait for a sandbox's save, and return its state as a restore will read it."""
+    try:
+        async with asyncio.timeout(SAVE_TIMEOUT_S) as limit:
+            state = await save
+    except TimeoutError:
+        if limit.expired():
+            raise SandboxError(f"the copy took more than {SAVE_TIMEOUT_S:g} s") from None
+        raise
+    return evolve(state, value=as_json(state.value, "state"), contents=frozenset(state.contents))
+
+
+async def stop_sandbox(sandbox: Sandbox, name: str) -> None:
+    """Remove a sandbox. A failure is only logged, because it must not lose a rollout's result."""
+    try:
+        await sandbox.stop(name)
+    except Exception as error:  # noqa: BLE001  the sandbox may be user code
+        log.warning("Could not stop the sandbox %s, so it may be left behind: %r", name, error)

@@ -19,6 +19,7 @@ from quiesce.models.apis import replies
 from quiesce.models.apis.requests import Request
 from quiesce.models.trained_models import TrainedModels
 from quiesce.participants.gym.protocol.wire import ResumeMethod
+from quiesce.sandboxes.backends.failures import saved_state
 from quiesce.sandboxes.backends.port import IncompleteState, Sandbox, State, saves_processes
 from quiesce.sandboxes.program import saved
 from quiesce.sandboxes.program.budget import Budget, Limits
@@ -32,12 +33,10 @@ from quiesce.servers.runs.service_router import ServiceRouter
 from quiesce.storage.disk.contents import Contents
 from quiesce.storage.journal.program_journal import fork_details
 from quiesce.util.daemons import to_daemon
-from quiesce.util.json_values import as_json
 from quiesce.util.reply import Reply
 
 DELIBERATE_S = 60.0  # a program that hangs up later than this is assumed to have timed out
 
-SAVE_TIMEOUT_S = 900.0  # a reply waits for the copy, so a copy that hangs must time out
 UNSAVED_TURNS = 10  # turns without a save point before a warning is logged
 
 
@@ -299,10 +298,8 @@ class Saver:
 
     async def _save_sandbox(self) -> State:
         """Save the sandbox within a time limit, and register and return its state."""
-        async with asyncio.timeout(SAVE_TIMEOUT_S):
-            state = await self._context.sandbox.save(self._name, self.contents)
-        value, contents = as_json(state.value, "state"), frozenset(state.contents)
-        self._run.newest = state = evolve(state, value=value, contents=contents)
+        state = await saved_state(self._context.sandbox.save(self._name, self.contents))
+        self._run.newest = state
         self._context.saved(state)
         return state
 

@@ -45,6 +45,7 @@ from quiesce.sandboxes.backends.failures import (
     SandboxCrashed,
     UnusableImage,
     start_sandbox,
+    stop_sandbox,
 )
 from quiesce.sandboxes.backends.port import (
     DEADLINE_SAVES,
@@ -61,6 +62,7 @@ from quiesce.sandboxes.backends.port import (
     saves_processes,
 )
 from quiesce.sandboxes.backends.save_point_log import PackReader
+from quiesce.sandboxes.backends.state_gc import StateCollector
 from quiesce.sandboxes.program import saved
 from quiesce.sandboxes.program.attempt import ProgramAttempt
 from quiesce.sandboxes.program.budget import Limit, Limits, OwnLimits
@@ -76,7 +78,6 @@ from quiesce.sandboxes.program.probe import CrashProbe
 from quiesce.sandboxes.program.run_log import RunLog, read_logged_program
 from quiesce.sandboxes.program.runs import ProgramRun, log
 from quiesce.sandboxes.program.saver import ProgramContext
-from quiesce.sandboxes.program.state_gc import StateCollector
 from quiesce.servers.hold.routes import Route
 from quiesce.servers.http.asgi import LOOPBACK, address_of, log_raised
 from quiesce.servers.http.limits import LISTS_BYTES, STATE_BYTES
@@ -570,16 +571,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
 
     async def _stop(self, sandbox: Sandbox, name: str) -> None:
         """Stop a sandbox, and finish doing so even if the run is cancelled meanwhile."""
-
-        async def stop() -> None:
-            try:
-                await sandbox.stop(name)
-            except Exception as error:  # noqa: BLE001  this must not lose the result
-                log.warning(
-                    "Could not stop the sandbox %s, so it may be left behind: %r", name, error
-                )
-
-        await shield(self._track(asyncio.create_task(stop())))
+        await shield(self._track(asyncio.create_task(stop_sandbox(sandbox, name))))
 
     def _track(self, task: asyncio.Task[Any]) -> asyncio.Task[Any]:
         """Make `aclose` wait for this task, and return the task."""

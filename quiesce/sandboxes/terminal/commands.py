@@ -16,7 +16,7 @@ from typing import Any
 from attrs import evolve
 
 from quiesce.sandboxes.backends.base import as_list, inside_path
-from quiesce.sandboxes.backends.failures import start_sandbox
+from quiesce.sandboxes.backends.failures import start_sandbox, stop_sandbox
 from quiesce.sandboxes.backends.port import (
     CommandSandbox,
     ExecRequest,
@@ -311,7 +311,7 @@ async def fresh(
         await start_sandbox(sandbox, launch, None, Contents())
         yield partial(sandbox.exec, launch.name)
     finally:
-        await sandbox.stop(launch.name)
+        await stop_sandbox(sandbox, launch.name)
 
 
 async def _replace_folder(source: Exec, target: Exec, folder: str) -> None:

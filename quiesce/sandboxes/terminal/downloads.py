@@ -15,7 +15,7 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.sandboxes.backends.failures import UnusableImage, start_sandbox
+from quiesce.sandboxes.backends.failures import UnusableImage, start_sandbox, stop_sandbox
 from quiesce.sandboxes.backends.port import CommandSandbox, Launch, SandboxError
 from quiesce.sandboxes.terminal.commands import CopyFailed
 from quiesce.sandboxes.terminal.harbor_tasks import FOLDER_FIELD
@@ -113,7 +113,7 @@ async def check_downloads(
         confirmed = None
         why = f"The tests could not be repeated in a new sandbox. {error}"
     finally:
-        await sandbox.stop(launch.name)
+        await stop_sandbox(sandbox, launch.name)
     if confirmed:
         raise DownloadFailed(
             "The tests cannot download what they need, even in a new sandbox, so there is no "

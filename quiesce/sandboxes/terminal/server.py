@@ -35,7 +35,7 @@ from quiesce.sandboxes.backends.port import (
     saves_processes,
 )
 from quiesce.sandboxes.backends.save_point_log import PackReader, SavePointLog, tag_for
-from quiesce.sandboxes.program.state_gc import StateCollector
+from quiesce.sandboxes.backends.state_gc import StateCollector
 from quiesce.sandboxes.terminal.client import (
     ERROR_KIND,
     IDLE_MS,

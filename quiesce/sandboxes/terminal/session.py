@@ -20,7 +20,9 @@ from quiesce.sandboxes.backends.failures import (
     RegistryUnavailable,
     SandboxCrashed,
     UnusableImage,
+    saved_state,
     start_sandbox,
+    stop_sandbox,
 )
 from quiesce.sandboxes.backends.port import (
     START_RETRY_PAUSES_S,
@@ -265,7 +267,7 @@ class TerminalSession:
     async def _take_state(self) -> tuple[State, SavedShell | None]:
         """Return the sandbox's state, and the shell if that lacks it. Raises IncompleteState."""
         try:
-            return await self._sandbox.save(self._name, self.saved.contents), None
+            return await saved_state(self._sandbox.save(self._name, self.saved.contents)), None
         except IncompleteState:
             running = await self._sandbox.processes(self._name)
             others = without_shell(running)
@@ -275,7 +277,7 @@ class TerminalSession:
             raise IncompleteState(f"a restore would lose the running process {others[0][:80]!r}")
         run = partial(self._sandbox.exec, self._name)
         shell = await save_shell(run, self._shell_user, self.saved)
-        return await self._sandbox.save_files(self._name, self.saved.contents), shell
+        return await saved_state(self._sandbox.save_files(self._name, self.saved.contents)), shell
 
     def _warn(self, why: str) -> None:
         if self.warns:
@@ -415,7 +417,4 @@ class TerminalSession:
             self._lifecycle.fire(table.STOP)
             self._restored_by = ""
             name = self._name
-        try:
-            await shield(self._sandbox.stop(name))
-        except Exception as error:  # noqa: BLE001  this must not lose the result
-            log.warning("%s: the sandbox %s may be left behind: %r", self._label, name, error)
+        await shield(stop_sandbox(self._sandbox, name))

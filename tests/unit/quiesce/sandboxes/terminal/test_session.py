@@ -13,8 +13,10 @@ from quiesce.sandbox import (
     SandboxError,
     State,
 )
+from quiesce.sandboxes.backends import failures
 from quiesce.sandboxes.backends.failures import SandboxCrashed
 from quiesce.sandboxes.backends.port import StateRejected
+from quiesce.sandboxes.terminal import commands
 from quiesce.sandboxes.terminal import session as module
 from quiesce.sandboxes.terminal.saved import SavedTerminal
 from quiesce.sandboxes.terminal.session import CommandsLost, TerminalCall, TerminalSession
@@ -113,3 +115,22 @@ async def test_a_sandbox_that_dies_as_it_starts_is_no_crash(sandbox):
     with pytest.raises(SandboxError) as raised:
         await TerminalSession(sandbox, "rollout", SavedTerminal()).run_or_restore(0, "0", CALL)
     assert raised.type is SandboxError
+
+
+async def test_a_save_that_hangs_ends_and_the_next_command_runs(sandbox, monkeypatch, caplog):
+    async def hang(*_):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(failures, "SAVE_TIMEOUT_S", 0.01)
+    sandbox.save.side_effect = hang
+    session = await stopped_after_two_commands(sandbox)
+    assert (len(session.log.commands), session.log.point) == (2, None)
+    assert "the copy took more than 0.01 s" in caplog.text
+
+
+async def test_a_rewards_sandbox_that_cannot_be_removed_does_not_lose_the_result(sandbox, caplog):
+    sandbox.stop.side_effect = OSError("busy")
+    async with commands.fresh(sandbox, {}, {}) as run:
+        result = await run(CALL.request)
+    assert result == ExecResult(0)
+    assert "may be left behind: OSError('busy')" in caplog.text

@@ -22,7 +22,7 @@ from quiesce.storage.format import names
 from quiesce.util.daemons import to_daemon
 from quiesce.util.logs import logger
 
-log = logger("quiesce.gym.program")
+log = logger("quiesce.sandbox")
 
 _PARTS = "gym/*/**", "data_plane"  # A job's states are named by its log, and not by its servers.
 
