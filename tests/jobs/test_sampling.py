@@ -16,6 +16,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.storage.upgrade import upgraded
 from tests.gym_world import GymHarness
 from tests.harness.model import ANY_PATH, MockModel
+from tests.jobs.model import served
 
 SAMPLING = {"temperature": 0.7, "top_p": 1.0, "top_k": 0, "min_p": 0.1}
 SENT = SAMPLING | {"top_k": -1}
@@ -76,7 +77,25 @@ async def one_call(root, path, body, **policy):
             {"parameters": {"temperature": 0.7, "do_sample": True, "max_new_tokens": 3}},
             WITHOUT_MIN_P,
         ),
-        ("/api/chat", {"messages": MESSAGES}, {}, {}),
+        ("/api/chat", {"messages": MESSAGES}, {"options": SENT}, SENT),
+        (
+            "/api/generate",
+            {"prompt": "Hi", "options": {"repeat_penalty": 1.2, "temperature": 2, "seed": 1}},
+            {"options": {"repeat_penalty": 1.2, "seed": 1, **SENT}},
+            SENT | {"repetition_penalty": 1.2},
+        ),
+        (
+            "/v1beta/models/policy:generateContent",
+            {"contents": [], "generationConfig": {"temperature": 2, "topK": 9, "seed": 1}},
+            {"generationConfig": {"temperature": 0.7, "topP": 1.0, "topK": 9, "seed": 1}},
+            {"temperature": 0.7, "top_p": 1.0, "top_k": 9},
+        ),
+        (
+            "/v1beta/models/policy:streamGenerateContent",
+            {"contents": [], "generation_config": {"top_p": 0.5}},
+            {"generation_config": {"temperature": 0.7, "top_p": 1.0}},
+            {"temperature": 0.7, "top_p": 1.0},
+        ),
     ],
 )
 async def test_each_api_gets_the_parameters_that_it_has(
@@ -220,6 +239,26 @@ def test_a_run_takes_the_parameters_as_flags(tmp_path, model, capsys):
     assert cli.main([*command, "top_k=5"]) == 0
     _, _, body = model.requests[0]
     assert json.dumps([body["temperature"], body["top_k"]]) == "[0.0, 5]"
+
+
+async def calls_an_unknown_api(task):
+    async with httpx.AsyncClient(base_url=task["url"], timeout=None, verify=False) as client:
+        await client.post("/model/policy/converse", json={"inferenceConfig": {"temperature": 1}})
+    return 1.0
+
+
+def test_a_run_stops_before_it_samples_in_an_api_whose_parameters_it_cannot_set(tmp_path, capsys):
+    model = Server()
+    with served(model.app) as url:
+        tasks = tmp_path / "tasks.jsonl"
+        tasks.write_text(json.dumps({"url": url}) + "\n")
+        command = ["run", str(tasks), "--out", str(tmp_path / "out"), "--model", url]
+        command += ["--agent", f"{__name__}:calls_an_unknown_api"]
+        assert cli.main([*command, "--sampling", "temperature=0"]) != 0
+        assert "Cannot set temperature in a call to /model/policy/" in capsys.readouterr().err
+        assert not model.received
+        assert cli.main(command) == 0
+    assert json.loads((tmp_path / "out" / "results.jsonl").read_text())["reward"] == 1
 
 
 def test_numbers_of_numpy_are_accepted():

@@ -10,13 +10,16 @@ from typing import Any
 
 from attrs import field, frozen
 
-from quiesce.models.apis import api_of
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.models.apis import UNKNOWN, api_of
 from quiesce.models.apis.api import ModelApi
 from quiesce.models.apis.fields import TEXTS, first_ids, text_length
+from quiesce.models.apis.native_sampling import native_sampling_of
 from quiesce.models.images import NESTED, ImageIds, images_in
 from quiesce.models.sampling import Renamed
 from quiesce.models.trained_models import TrainedModels, model_of
 from quiesce.participants.gym.client.plain_http import Pieces
+from quiesce.participants.gym.protocol import wire
 from quiesce.servers.policy.prompt_ids import IN_REQUEST, PromptParser
 from quiesce.util.json_values import mapping
 
@@ -129,7 +132,8 @@ def read_request(
     """Parse an agent loop's request to the model, to forward it and record its prompt.
 
     Args:
-        path: The URL's path, which together with the body's fields decides the API format.
+        path: The URL's path, which together with the body's fields decides the API format. It is
+            empty for a request that generates nothing.
         body: The request's body.
         parser: The rollout's parser, which reuses the token ids of earlier prompts.
         overrides: Fields to set in the request.
@@ -139,13 +143,23 @@ def read_request(
         trained: The models to which `overrides` and `sampling` apply. The default is all.
         image_ids: Knows the images of the rollout's previous request.
         omits_images: Whether the row gets only the ids of its new images.
+
+    Raises:
+        Refused: `sampling` is to be set in an unknown API.
     """
     data = parser.parse_request(body)
     model = model_of(mapping(data))
     is_trained = trained is None or trained.includes(model)
     api = api_of(path, data)
     renamed = renamed_for(api, model)
-    sampling_fields, parameters = api.with_sampling(mapping(data), sampling, renamed)
+    spelling = native_sampling_of(path) or api
+    if spelling is UNKNOWN and path and sampling and is_trained:
+        raise Refused(
+            wire.NEEDS_REPAIR,
+            f"Cannot set {', '.join(sampling)} in a call to {path}, because that API is unknown. "
+            "Remove `sampling` or --sampling, and set them in the agent's requests.",
+        )
+    sampling_fields, parameters = spelling.with_sampling(mapping(data), sampling, renamed)
     replaced = renamed.keys() & sampling.keys() & mapping(data).keys()
     changes = {**overrides, **sampling_fields}
     if is_trained and isinstance(data, dict) and (replaced or not changes.items() <= data.items()):

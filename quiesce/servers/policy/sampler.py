@@ -138,9 +138,8 @@ class Sampler:
         if names := [name for name in wanted if parameters.get(name) != wanted[name]]:
             self._warn_once(
                 ("unapplied", request.format.name, *names),
-                f"Cannot set {', '.join(names)} in the API that the agent calls "
-                f"({request.format.path or 'an unknown one'}) on this model server, so the "
-                "server's own setting applies. Change it there.",
+                f"Cannot set {', '.join(names)} in the API that the agent calls on this model "
+                "server, so the agent's or the server's own setting applies. Change it there.",
             )
         self._check_logprobs(parameters, server)
         # Only the server knows what it makes of any other value, such as a string.

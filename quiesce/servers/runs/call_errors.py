@@ -231,7 +231,7 @@ def _model_error(call: OutgoingCall, reply: Reply) -> CallError | None:
     code = own.get("code") if "detail" in own else None
     if code in _OWN_REFUSALS:
         return None
-    if code == wire.REPLY_INCOMPLETE:
+    if code in (wire.REPLY_INCOMPLETE, wire.NEEDS_REPAIR):
         return CallError(reply, reply.status, str(own["detail"]), blame.SETUP, needs_repair=True)
     status = blame.real_status(reply.status, text)
     if code in (wire.UNREACHABLE, wire.GENERATION_ABORTED) or wire.NO_REPLY in headers:
