@@ -38,8 +38,9 @@ class TurnModel:
     def __init__(self, replies):
         self.replies, self.held_turn, self.held, self.answered = replies, None, 0, Counter()
         listing = Route("/v1/models", lambda _: JSONResponse({"data": [{"id": "scripted"}]}))
-        chat = Route("/v1/chat/completions", self._chat, methods=["POST"])
-        self.app = Starlette(routes=[listing, chat])
+        paths = ("/v1/chat/completions", "/v1/messages")
+        chats = [Route(path, self._chat, methods=["POST"]) for path in paths]
+        self.app = Starlette(routes=[listing, *chats])
 
     async def _chat(self, request):
         body = await request.json()

@@ -108,6 +108,22 @@ async def mcp_over_stdio(task):
         return await asyncio.to_thread(converse, task, push)
 
 
+async def litellm_with_the_messages_api(task):
+    import litellm
+
+    async def say(messages):
+        options = {"api_base": model_url().removesuffix("/v1"), "api_key": "none", "max_tokens": 9}
+        create = litellm.anthropic.messages.acreate
+        reply = await create(model="anthropic/scripted", messages=messages, **options)
+        return reply["content"][0]["text"]
+
+    def complete(messages):
+        return asyncio.run_coroutine_threadsafe(say(messages), loop).result()
+
+    loop = asyncio.get_running_loop()
+    return await asyncio.to_thread(converse, task, str.upper, complete)
+
+
 def mini_swe_agent(task):
     from minisweagent.agents.default import DefaultAgent
     from minisweagent.environments.local import LocalEnvironment

@@ -20,6 +20,7 @@ AGENTS = {
     ),
     "math_verify_in_a_blocking_agent": (["$1$", "$0.7$", "$0.75$"], "True"),
     "mcp_over_stdio": (["a", "b", "c"], "a b c"),
+    "litellm_with_the_messages_api": (["a", "b", "c"], "C"),
     "mini_swe_agent": ([ToolCall("bash", command=command) for command in COMMANDS], "xy"),
 }
 

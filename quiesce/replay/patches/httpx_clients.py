@@ -12,8 +12,9 @@ import asyncio
 import functools
 import importlib
 import importlib.util
+import sys
 from http.cookiejar import CookieJar
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import httpx
@@ -24,10 +25,12 @@ from quiesce.replay.blocking import call_blocking
 from quiesce.replay.context import GUARD, calling_run
 from quiesce.replay.event_stream import as_response, converted_error, stream_of
 from quiesce.replay.patches.httpx_sender import HttpxSender
+from quiesce.replay.patches.late_imports import PatchingFinder
 from quiesce.replay.patches.replacing import replace, report_unknown_address
 from quiesce.replay.scheduler import Scheduler
 
 LIBRARIES = ("httpx", "httpx2")
+_LITELLM_TRANSPORT = "litellm.rust_bridge.host.http_transport"
 
 
 def install() -> None:
@@ -43,6 +46,18 @@ def install() -> None:
                         functools.partial(_patch_transport_choice, library),
                     )
                 )
+    _LITELLM_FINDER.install()
+    if _LITELLM_TRANSPORT in sys.modules:
+        _patch_litellm(sys.modules[_LITELLM_TRANSPORT])
+
+
+def _patch_litellm(transport: ModuleType) -> None:
+    """Make LiteLLM send through httpx. It sends Messages calls from Rust, where none is seen."""
+    if hasattr(transport, "sends_through_python"):
+        replace((transport, "sends_through_python", lambda _: lambda *_, **__: True))
+
+
+_LITELLM_FINDER = PatchingFinder({_LITELLM_TRANSPORT: _patch_litellm})
 
 
 def _patch_transport_choice(library: Any, real: Any) -> Any:

@@ -99,6 +99,11 @@ PATCHES = (
         },
     ),
     PatchGroup(
+        "LiteLLM's Messages calls go through httpx, and not through its client in Rust.",
+        {"litellm.rust_bridge.host.http_transport": "sends_through_python"},
+        condition="LiteLLM is imported.",
+    ),
+    PatchGroup(
         "A call to a judge that fails to connect is known as such, although it was never written.",
         {"http.client.HTTPConnection": "request", "urllib3.HTTPConnectionPool": "urlopen"},
     ),
