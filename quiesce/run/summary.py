@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from quiesce.jobs.reporting.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
 from quiesce.monitoring.restarts import RestartAccount, describe_redone, restart_lines
 from quiesce.run.rollout_result import PROVENANCE, RolloutResult
@@ -22,6 +24,34 @@ SHOWN_VALUES = 4
 OTHERS = "others"
 # The lines about restarts say this exactly, so only `summary.json` has the shares of these marks.
 _UNPRINTED_MARKS = ("restored", "regenerated")
+
+
+class _Score:
+    """The mean reward and pass@k of the tasks so far. A task weighs as much as its samples."""
+
+    def __init__(self, samples: int, pass_reward: float, failed_reward: float) -> None:
+        self._pass_reward = pass_reward
+        self._failed_reward = failed_reward
+        self.reward = TaskMean()
+        self.failures = 0
+        self.unscored = 0
+        powers = (2**power for power in range(samples.bit_length()))
+        self._passes = dict.fromkeys(sorted({*powers, samples}), 0.0)
+        self._pass_counts = Counter[int]()
+
+    def add(self, samples: Samples) -> None:
+        self.failures += samples.failures
+        self.unscored += samples.unscored
+        if count := len(samples):
+            self.reward.add(mean_of(samples.rewards(self._failed_reward)), count)
+        for k in self._passes:
+            if k <= count:
+                self._passes[k] += count * samples.pass_at(k, self._pass_reward)
+                self._pass_counts[k] += count
+
+    @property
+    def pass_at_k(self) -> dict[int, float]:
+        return {k: self._passes[k] / count for k, count in self._pass_counts.items()}
 
 
 class BatchSummary:
@@ -56,12 +86,10 @@ class BatchSummary:
         self.count = 0
         self.survivors = 0
         self.resampled = 0
-        self._failures = 0
         self.outages = 0
         self._replies = 0
         self._truncated_replies = 0
         self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
-        self.unscored = 0
         self.verifier_errors = 0  # failed rollouts that have a reward of their own
         self._named_sums: dict[str, float] = {}
         self.provenance = {column: Counter[str]() for column in PROVENANCE}
@@ -69,11 +97,10 @@ class BatchSummary:
         self.skipped: Mapping[str, str] = {}  # why each task that is not played was left out
         self.restarts: Sequence[RestartAccount] = ()
         self.first_failure: RolloutResult | None = None
-        self._reward = TaskMean()
+        self._first = _Score(samples, pass_reward, self._failed_reward)
+        self._with_retries = _Score(samples, pass_reward, self._failed_reward)
+        self._retried_reward = 0.0  # the sum over the rollouts that have replaced a failure
         self._survivor_reward = TaskMean()
-        powers = (2**power for power in range(samples.bit_length()))
-        self._passes = dict.fromkeys(sorted({*powers, samples}), 0.0)
-        self._pass_counts = Counter[int]()
 
     def covers(self, task_index: int) -> bool:
         return self.chosen is None or task_index in self.chosen
@@ -100,22 +127,19 @@ class BatchSummary:
                 self.verifier_errors += result.reward is not None
                 self.first_failure = self.first_failure or result
             self._count_provenance(result)
-            self._count_named_rewards(result)
+            if result.resampled:
+                reward = self._failed_reward if result.reward is None else result.reward
+                self._retried_reward += reward
+            else:
+                self._count_named_rewards(result)
         samples = Samples.of(results)
-        count = len(samples)
-        self.count += count
+        self.count += len(samples)
         self.survivors += len(samples.survivors)
-        self.unscored += samples.unscored
-        self._failures += samples.failures
         self._lowest_reward = min([self._lowest_reward, *samples.survivors])
-        if count:
-            self._reward.add(mean_of(samples.rewards(self._failed_reward)), count)
+        self._first.add(samples)
+        self._with_retries.add(Samples.of(map(_as_first_attempt, results)))
         if samples.survivors:
             self._survivor_reward.add(mean_of(samples.survivors))
-        for k in self._passes:
-            if k <= count:
-                self._passes[k] += count * samples.pass_at(k, self._pass_reward)
-                self._pass_counts[k] += count
 
     def _count_provenance(self, result: RolloutResult) -> None:
         for column, counts in self.provenance.items():
@@ -143,21 +167,37 @@ class BatchSummary:
         return {name: total / self.count for name, total in sorted(self._named_sums.items())}
 
     @property
+    def unscored(self) -> int:
+        """How many samples have returned no reward."""
+        return self._first.unscored
+
+    @property
     def mean_reward(self) -> float | None:
         """The mean over all samples, or None if there are none or some rewards are unknown."""
-        is_known = gives_rewards(self.survivors, self.unscored) and not self.needs_failed_reward
-        return self._reward.mean if is_known else None
+        return self._mean(self._first)
+
+    @property
+    def mean_with_retries(self) -> float | None:
+        """The mean over the same samples, with each retry in place of the failure before it."""
+        return self._mean(self._with_retries)
+
+    def _mean(self, score: _Score) -> float | None:
+        is_known = gives_rewards(self.survivors, score.unscored) and not self._flatters(score)
+        return score.reward.mean if is_known else None
 
     @property
     def needs_failed_reward(self) -> bool:
         """Whether the default of 0 would rank a sample without a reward above one that has one."""
-        has_failures = bool(self._failures or self.unscored)
+        return self._flatters(self._first)
+
+    def _flatters(self, score: _Score) -> bool:
+        has_failures = bool(score.failures or score.unscored)
         return has_failures and self._lowest_reward < 0 and not self._is_chosen
 
     @property
     def standard_error(self) -> float | None:
         """The standard error of `mean_reward`, or None with fewer than two tasks."""
-        return None if self.mean_reward is None else self._reward.error
+        return None if self.mean_reward is None else self._first.reward.error
 
     @property
     def survivor_mean(self) -> float | None:
@@ -167,8 +207,11 @@ class BatchSummary:
     @property
     def pass_at_k(self) -> dict[int, float]:
         """The estimated pass@k for each power of two k, and for the number of samples."""
-        counts = {} if self.mean_reward is None else self._pass_counts
-        return {k: self._passes[k] / count for k, count in counts.items()}
+        return {} if self.mean_reward is None else self._first.pass_at_k
+
+    @property
+    def pass_at_k_with_retries(self) -> dict[int, float]:
+        return {} if self.mean_with_retries is None else self._with_retries.pass_at_k
 
     @property
     def marks(self) -> dict[str, float]:
@@ -201,9 +244,11 @@ class BatchSummary:
             "survivor_mean": self.survivor_mean,
             "mean_reward": self.mean_reward,
             "standard_error": self.standard_error,
+            "mean_with_retries": self.mean_with_retries,
             "named_rewards": self.named_rewards,
             "pass_reward": self._pass_reward,
             "pass_at_k": self.pass_at_k,
+            "pass_at_k_with_retries": self.pass_at_k_with_retries,
             "turns": self.turns,
             "prompt_tokens": self.prompt_tokens,
             "generated_tokens": self.generated_tokens,
@@ -231,7 +276,10 @@ class BatchSummary:
 
     def lines(self, costs: Mapping[str, float]) -> Iterator[str]:
         """Yield the lines of the summary that is printed at the end of a run."""
-        yield f"tasks        {self.tasks:,} ({self.rollouts:,} rollouts, {self.failed:,} failed)"
+        counts = f"{self.rollouts:,} rollouts, {self.failed:,} failed"
+        if self.resampled:
+            counts += f", {self.resampled:,} retried after a failure"
+        yield f"tasks        {self.tasks:,} ({counts})"
         if self.skipped:
             yield (
                 f"skipped      {len(self.skipped):,} more tasks, which the score leaves out; "
@@ -260,8 +308,10 @@ class BatchSummary:
             error = self.standard_error
             spread = "" if error is None else f" +- {error:.2g} (standard error)"
             yield f"mean reward  {self.mean_reward:.4g}{spread}"
-            passes = ", ".join(f"pass@{k} {share:.3f}" for k, share in self.pass_at_k.items())
-            yield f"passed       {passes} (reward >= {self._pass_reward:g})"
+            passes = f"{_printed_passes(self.pass_at_k)} (reward >= {self._pass_reward:g})"
+            if self.resampled:
+                passes += f"; with retries {_printed_passes(self.pass_at_k_with_retries)}"
+            yield f"passed       {passes}"
         elif self.needs_failed_reward:
             yield (
                 f"mean reward  unknown, because a failure would count as 0 and a sample has earned "
@@ -286,9 +336,9 @@ class BatchSummary:
             option: A text that follows the reward of a failure, to say what sets it.
         """
         details = {}
-        if self.mean_reward is not None and (self._failures or self.unscored):
+        if self.mean_reward is not None and (self._first.failures or self.unscored):
             kinds = {
-                "failed": self._failures - self.resampled,
+                "failed": self._first.failures - self.resampled,
                 "failed and started over": self.resampled,
                 "returned no reward": self.unscored,
             }
@@ -297,10 +347,12 @@ class BatchSummary:
                 f"{sum(kinds.values()):,} of {counted(self.count, 'sample')} as reward "
                 f"{self._failed_reward:g}{option}: {causes}"
             )
-            if self.survivors:
-                details["survivors"] = (
-                    f"mean {self.survivor_mean:.4g}, of {self.survivors:,} with a reward"
-                )
+        if self.resampled and self.mean_with_retries is not None:
+            details["with retries"] = self._describe_retries()
+        if "counted" in details and 0 < self.survivors < self.count:
+            details["survivors"] = (
+                f"mean {self.survivor_mean:.4g} over tasks, of {self.survivors:,} with a reward"
+            )
         if self.outages:
             details["left out"] = f"{counted(self.outages, 'rollout')} lost to outages or damage"
         if share := self.truncated_reply_share:
@@ -309,6 +361,18 @@ class BatchSummary:
         if marks := ", ".join(f"{name} {100 * share:.3g}%" for name, share in shares):
             details["marks"] = f"{marks} of the rollouts"
         return details
+
+    def _describe_retries(self) -> str:
+        """Give the mean of the rows as they are now, and its difference from `mean_reward`."""
+        text = (
+            f"mean {self.mean_with_retries:.4g} of the {counted(self.count, 'sample')} as they "
+            f"are now; the {self.resampled:,} that started over then earned "
+            f"{self._retried_reward / self.resampled:.4g} on average"
+        )
+        if self.mean_reward is None:
+            return text
+        gain = (self._retried_reward - self.resampled * self._failed_reward) / self.count
+        return f"{text} instead of {self._failed_reward:g}, which adds {gain:.4g}"
 
     def _provenance_lines(self) -> Iterator[str]:
         for column, (_, label) in PROVENANCE.items():
@@ -323,6 +387,16 @@ class BatchSummary:
                 values = "; ".join(f"{printed(value)} in {count:,}" for value, count in shown)
                 more = ", and more" if len(counts) > len(shown) else ""
                 yield f"{label:<12} {values} rollouts{more}"
+
+
+def _as_first_attempt(result: RolloutResult) -> RolloutResult:
+    """Return a retry without the failures before it, unless an outage has left it no sample."""
+    is_retry = result.resampled and result.end not in OUTAGE_ENDS
+    return replace(result, resampled=0) if is_retry else result
+
+
+def _printed_passes(pass_at_k: Mapping[int, float]) -> str:
+    return ", ".join(f"pass@{k} {share:.3f}" for k, share in pass_at_k.items())
 
 
 def printed(value: str) -> str:

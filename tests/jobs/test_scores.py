@@ -155,6 +155,7 @@ def test_retrying_a_run_does_not_erase_its_failures(tmp_path, model, url, report
         [score] = report(folder.out)["scores"]
         assert (score["mean"], score["marks"]) == (summary["mean_reward"], summary["marks"])
         assert summary["survivor_mean"] == 1
+        assert summary["mean_with_retries"] == score["mean_with_retries"] == (1 if more else 0.75)
         return score["mean"], summary["pass_at_k"]["1"], summary["truncated_reply_share"]
 
     assert run() == (0.75, 0.75, 0.25)

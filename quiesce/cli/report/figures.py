@@ -54,6 +54,7 @@ class Score:
     outages: int
     survivor_count: int
     survivor_mean: float | None
+    mean_with_retries: float | None
     marks: dict[str, float]
     truncated_reply_share: float | None
     details: dict[str, str]
@@ -83,6 +84,7 @@ class Score:
             resampled=summary.resampled,
             outages=summary.outages,
             survivor_mean=summary.survivor_mean,
+            mean_with_retries=summary.mean_with_retries,
             marks=summary.marks,
             truncated_reply_share=summary.truncated_reply_share,
             survivor_count=summary.survivors,
