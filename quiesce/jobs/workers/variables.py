@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
+import json
 import multiprocessing.process
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import httpx
 from attrs import field, frozen
+from dotenv.main import DotEnv
 
 from quiesce.jobs.workers.hosted_api import NO_KEY
 from quiesce.jobs.workers.request_hooks import Hook, add_hook, call_before, is_below
@@ -33,7 +35,6 @@ DEFAULT_KEY = "OPENAI_API_KEY"
 OPENAI_URL = "https://api.openai.com/v1"
 
 _NO_PROXY = ("no_proxy", "NO_PROXY")
-_DOTENV_LINE = re.compile(r"""(?m)^[ \t]*(?:export +)?(\w+) *= *["']?([^\s"'#][^\s"']*)""")
 
 _left_behind = set[str]()
 
@@ -171,20 +172,21 @@ def _warn_once(message: str) -> None:
 
 
 def dotenv_values() -> dict[str, str]:
-    """Return the variables of the working folder's `.env` file whose values are single words."""
+    """Return the variables that the working folder's `.env` file sets, except empty ones."""
     path = Path(".env")
-    with contextlib.suppress(OSError, UnicodeError):
-        text = path.read_text("utf-8-sig") if path.is_file() else ""
-        return dict(_DOTENV_LINE.findall(text))
+    with contextlib.suppress(OSError):
+        data = path.read_bytes() if path.is_file() else b""
+        # A comment in a legacy encoding must not hide the keys.
+        text = io.StringIO(data.decode(json.detect_encoding(data), "replace"), newline=None)
+        # As in `load_dotenv`, ${NAME} is the environment's value if the file has one too.
+        values = DotEnv(None, stream=text, override=False).dict()
+        return {name: value for name, value in values.items() if value}
     return {}
 
 
 def users_value(name: str) -> str:
     """Return a variable's value, or else the one in `.env`, or "". Nothing is exported."""
-    in_file = dotenv_values()
-    known = in_file | dict(os.environ)
-    expanded = re.sub(r"\$\{(\w+)\}", lambda found: known.get(found[1], ""), in_file.get(name, ""))
-    return os.environ.get(name, "").strip() or expanded
+    return os.environ.get(name, "").strip() or dotenv_values().get(name, "").strip()
 
 
 def warn_when_read(names: Iterable[str]) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
+from dotenv.parser import parse_stream
 from msgspec import Meta, Struct, field
 
 from quiesce.sandboxes.backends.services import Condition
@@ -19,9 +21,6 @@ NO_EFFECT = (
     *("pull_policy", "stop_grace_period", "stop_signal"),
 )
 _VARIABLE = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{([A-Za-z_]\w*)(:?[-+?])?)")
-_ASSIGNMENT = re.compile(
-    r"""\s*(?:export\s+)?([\w.-]+)\s*=\s*(?:'([^']*)'|"((?:\\.|[^"\\])*)"|(.*?))(?:\s+#.*|\s*)"""
-)
 
 Words = str | list[str]
 Variables = dict[str, str | None] | list[str]
@@ -203,16 +202,21 @@ def _closing_brace(text: str, start: int) -> int:
 def read_env_file(path: Path, fill: Interpolation) -> dict[str, str]:
     """Return the variables of a file with lines of the form NAME=VALUE. Raises ValueError."""
     values: dict[str, str] = {}
-    for number, line in enumerate(path.read_text("utf-8-sig").splitlines(), 1):
-        if found := _ASSIGNMENT.fullmatch(line):
-            name, literal, quoted, plain = found.groups()
-            if quoted is not None:
-                plain = re.sub(r'\\([n"\\])', lambda of: "\n" if of[1] == "n" else of[1], quoted)
-            known = Interpolation({**values, **fill.variables})
-            values[name] = literal if literal is not None else known(plain)
-            fill.unset |= known.unset
-        elif line.strip() and not line.lstrip().startswith("#"):
+    text = io.StringIO(path.read_text("utf-8"))
+    for name, value, (source, line), is_invalid in parse_stream(text):
+        if is_invalid or (name and value is None):
+            number = line + source[: -len(source.lstrip())].count("\n")
             raise ValueError(f"line {number} of {path.name} does not have the form NAME=VALUE")
+        if name is None or value is None:
+            continue
+        if source.partition("=")[2].lstrip().startswith("'"):
+            # Compose takes such a value literally, whereas python-dotenv halves two backslashes.
+            doubled = io.StringIO(source.replace("\\" * 2, "\\" * 4))
+            values[name] = next(parse_stream(doubled)).value or ""
+        else:
+            known = Interpolation({**values, **fill.variables})
+            values[name] = known(value)
+            fill.unset |= known.unset
     return values
 
 

@@ -34,6 +34,27 @@ def test_the_placeholder_is_found_unless_a_dotenv_file_has_a_key(monkeypatch, tm
     assert DEFAULT_KEY not in os.environ
 
 
+@pytest.mark.parametrize(
+    ("content", "value"),
+    [
+        (b"A=x\nB=${A}y\nMINE=${B}z", "xyz"),
+        (b"MINE=${QUIESCE_UNSET:-x}", "x"),
+        (b"EXPORTED=file\nMINE=${EXPORTED}", "environment"),
+        (b"MINE=x\nMINE=", ""),
+        (b"MINE='two words' # note\r\n", "two words"),
+        (b'NOTE="a\nMINE=x\n"', ""),
+        (b"# caf\xe9\nMINE=x", "x"),
+        ("MINE=x\r\n".encode("utf-16"), "x"),
+    ],
+)
+def test_a_dotenv_file_gives_the_values_of_load_dotenv(monkeypatch, tmp_path, content, value):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("EXPORTED", "environment")
+    (tmp_path / ".env").write_bytes(content)
+    assert variables.users_value("MINE") == value
+    assert "MINE" not in os.environ
+
+
 def test_reading_a_variable_that_only_the_trainer_has_warns_once(caplog):
     variables.warn_when_read(["GRADER_STRICT", "NEVER_READ", "PATH"])
     for name in ("GRADER_STRICT", "GRADER_STRICT", "NOWHERE_SET", "PATH"):

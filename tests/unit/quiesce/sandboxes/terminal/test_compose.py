@@ -128,6 +128,18 @@ def test_keys_that_are_not_applied_give_a_warning(tmp_path, caplog):
     assert all(word in caplog.text for word in ("ports", "restart", "QUIESCE_UNSET"))
 
 
+def test_an_env_file_is_read_as_compose_reads_it(tmp_path):
+    content = b"\xef\xbb\xbfA=a # note\r\nexport B=\"$A\n${NONE:-b}\"\n\nC='$A\\\\'\n"
+    found = read(tmp_path, main("env_file: my.env"), {"environment/my.env": content}).main
+    assert found.service.env == {"A": "a", "B": "a\nb", "C": "$A\\\\"}
+
+
+@pytest.mark.parametrize("line", ["B", "B: b", 'B="open'])
+def test_an_invalid_line_of_an_env_file_is_named(tmp_path, line):
+    with pytest.raises(ValueError, match=r"line 3 of my\.env"):
+        read(tmp_path, main("env_file: my.env"), {"environment/my.env": f"A=a\n\n{line}".encode()})
+
+
 def test_the_file_goes_over_task_toml_except_for_variables_and_workdir(tmp_path):
     keys = "mem_limit: 1g, cpus: '${CPUS}', working_dir: /a, environment: [A=$B, C=compose, B]"
     config = {"memory_mb": 512, "cpus": 2, "workdir": "/b", "env": {"C": "toml"}}
