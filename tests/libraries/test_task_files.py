@@ -178,6 +178,7 @@ def test_each_format_of_pandas_gives_the_rows_of_the_frame(new_path, pd, tasks, 
     indexed = frame.astype({"answer": "category"}).set_index("id")
     for name, write, options in [
         ("t.csv.gz", indexed.to_csv, {}),
+        ("t.tsv.zip", indexed.to_csv, {"sep": "\t"}),
         ("t.parquet", indexed.to_parquet, {}),
         ("t.xlsx", indexed.to_excel, {"engine": engine, "startrow": 1, "startcol": 1}),
         ("t.json", indexed.to_json, {"orient": "table"}),
@@ -189,6 +190,14 @@ def test_each_format_of_pandas_gives_the_rows_of_the_frame(new_path, pd, tasks, 
         frame.to_json(path := new_path("t.json"), orient=orient)
         with pytest.raises(TaskFileError):
             read(path)
+
+
+@given(tasks=tables(task=st.sampled_from(['"a" b', '"a" or "b"', 'a "b"', '"a"', "a"])))
+def test_a_tsv_file_without_quoting_is_read_as_in_pandas(new_path, pd, tasks):
+    rows = [tasks[0], *map(dict.values, tasks)]
+    (path := new_path("t.tsv")).write_text("\n".join(map("\t".join, rows)))
+    assert read(path) == pd.read_csv(path, sep="\t").to_dict("records")
+    assert read(path, quotes=False) == tasks
 
 
 @given(tasks=tables(), start=NUMBERS, step=st.integers(1, 3))

@@ -276,7 +276,8 @@ def _rows(lines: Iterator[str], header: Header, table: TaskTable) -> Iterator[Ta
     plain_width = -1 if "" in names else len(names)
     suspicious = {"", "\x1a", names[0], f"\ufeff{names[0]}", f'\ufeff"{names[0]}"', *_TOTAL_LABELS}
     first_plain_line = header.last_line + MAX_TITLE_LINES
-    rows = csv.reader(lines, **header.dialect)
+    is_tsv = header.dialect["delimiter"] == "\t"
+    rows = (_TsvReader if is_tsv else csv.reader)(lines, **header.dialect)
     line = offset = header.last_line + 1
     is_apart = False
     try:
@@ -296,6 +297,43 @@ def _rows(lines: Iterator[str], header: Header, table: TaskTable) -> Iterator[Ta
             line = offset + rows.line_num
     except csv.Error as error:
         raise _quote_error(str(error), line, offset + rows.line_num - 1) from None
+
+
+class _TsvReader:
+    """A `csv.reader` that lets text follow a cell's closing quote, as pandas does.
+
+    Many TSV files are written without any quoting, so a cell may begin with a quotation. Such a
+    row must have one line, because otherwise a stray quote could swallow the rows below it.
+    """
+
+    def __init__(self, lines: Iterator[str], **dialect: Any) -> None:
+        self._lenient: dict[str, Any] = dialect | {"strict": False}
+        self._last_line = ""
+        self._strict = csv.reader(self._remembered(lines), **dialect)
+
+    @property
+    def line_num(self) -> int:
+        return self._strict.line_num
+
+    def __iter__(self) -> Iterator[list[str]]:
+        while True:
+            before = self.line_num
+            try:
+                row = next(self._strict, None)
+            except csv.Error:
+                # The reader takes the second line only if a quote is still open.
+                again = csv.reader([self._last_line, ""], **self._lenient)
+                row = next(again)
+                if self.line_num > before + 1 or again.line_num > 1:
+                    raise
+            if row is None:
+                return
+            yield row
+
+    def _remembered(self, lines: Iterator[str]) -> Iterator[str]:
+        for line in lines:
+            self._last_line = line
+            yield line
 
 
 class TaskTable:

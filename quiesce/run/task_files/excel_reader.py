@@ -12,42 +12,35 @@ import warnings
 import zlib
 from collections.abc import Collection, Iterator
 from datetime import date, datetime, time, timedelta
+from itertools import islice
 from pathlib import Path
-from typing import Any
-from zipfile import BadZipFile
+from typing import Any, NamedTuple
+from zipfile import BadZipFile, ZipFile
 
 from attrs import evolve
-from openpyxl.cell.text import Text
-from openpyxl.packaging.relationship import get_dependents, get_rels_path
-from openpyxl.reader.excel import ExcelReader
+from openpyxl import load_workbook
 from openpyxl.utils import get_column_letter
 from openpyxl.utils.escape import unescape
-from openpyxl.worksheet._reader import FORMULA_TAG, WorkSheetParser
-from openpyxl.worksheet.cell_range import CellRange
-from openpyxl.xml.constants import SHARED_STRINGS
-from openpyxl.xml.functions import fromstring, iterparse
 
 from quiesce.run.task_files.csv_reader import (
     COMMON_NAMES,
+    MAX_TITLE_LINES,
     Header,
     TableOptions,
     TaskTable,
     read_header,
     tasks_of,
 )
+from quiesce.run.task_files.excel_parts import SheetLayout, WorkbookParts
 from quiesce.run.task_files.notes import BLANK, FontStyle, TableRow
 from quiesce.run.task_files.shards import listing
-from quiesce.run.task_files.task import (
-    MAX_RECORD_SIZE,
-    EmptyFile,
-    OversizedRecord,
-    ReadError,
-    Task,
+from quiesce.run.task_files.task import EmptyFile, ReadError, Task
+
+_READ_ME = re.compile(r"(?i)[\W\d_]*read[\W_]*me\b.*")
+_ABOUT = re.compile(
+    r"(?i)[\W\d_]*(about|change ?log|cover|data dictionary|description|documentation|help|"
+    r"info(rmation)?|instructions|legend|licen[cs]e|metadata|notes?)[\W_]*"
 )
-
-Cell = dict[str, Any]  # as `_SheetParser.parse_cell` returns it
-
-_BLOCK_BYTES = 1 << 16
 _AGGREGATE = re.compile(r"(SUM|SUBTOTAL|AVERAGE)\(")
 _FUNCTION = re.compile(r"\w+\(")
 _PLACEHOLDERS = ("", "0", "00:00:00", "PT0S")  # A cell's format may turn 0 into a time.
@@ -64,8 +57,9 @@ def read_excel(
     """Yield one task for each row of a sheet that is not blank. A cell keeps its type."""
     try:
         with path.open("rb") as file:  # With a path, openpyxl would go by the extension.
-            workbook = _Workbook(file)
-            sheet = _Sheet(workbook, workbook.choose_sheet(sheet_name))
+            parts = WorkbookParts(ZipFile(file))
+            workbook = load_workbook(file, read_only=True, data_only=True, keep_links=False)
+            sheet = _choose_sheet(workbook, parts, sheet_name)
             header, _ = read_header(sheet.lines(), evolve(options, delimiter=",", quotes=True))
             for task in tasks_of(sheet.rows(header, TaskTable(header, typed)), options):
                 yield _with_values(task, typed)
@@ -103,95 +97,73 @@ def _cell_text(value: Any) -> str:
     return text
 
 
-class _SheetParser(WorkSheetParser):  # type: ignore[misc]
-    """Streams a sheet. openpyxl's public stream pads every row, and hides merged ranges."""
+def _choose_sheet(workbook: Any, parts: WorkbookParts, name: str | None) -> _Sheet:
+    """Return the named sheet, or else the only visible one that is neither empty nor notes."""
+    starts = {}
+    for sheet in workbook:
+        sheet.reset_dimensions()  # The stated size may be wrong, and rows would be padded to it.
+        rows = ([*filter(_has_text, row)] for row in sheet.values)
+        if start := [*islice(filter(None, rows), MAX_TITLE_LINES)]:
+            starts[sheet.title] = start
+        elif parts.layout(sheet.title).formulas:  # They were never calculated.
+            starts[sheet.title] = [[]]
+    if not starts:
+        raise EmptyFile
+    if name is None:
+        visible = [title for title in starts if workbook[title].sheet_state == "visible"]
+        tables: list[str] = []
+        for title in visible:
+            follows = any(len(row) > 1 for table in tables for row in starts[table])
+            if len(visible) == 1 or not _is_notes(title, starts[title], follows=follows):
+                tables.append(title)
+        name = tables[0] if len(tables) == 1 else None
+    if name is None or name not in starts:
+        raise ReadError(f"The sheets with data are {listing([*starts])}. Choose one with --sheet.")
+    return _Sheet(workbook[name], parts.layout(name), is_calculated=parts.is_calculated)
 
-    def __init__(self, sheet: Any) -> None:
-        super().__init__(
-            sheet._get_source(),
-            sheet._shared_strings,
-            data_only=True,
-            epoch=sheet.parent.epoch,
-            date_formats=sheet.parent._date_formats,
-            timedelta_formats=sheet.parent._timedelta_formats,
-        )
 
-    def parse_cell(self, element: Any) -> Cell:
-        return {**super().parse_cell(element), "formula": element.find(FORMULA_TAG)}
+def _is_notes(title: str, start: list[list[Any]], *, follows: bool) -> bool:
+    """Return whether a sheet explains the tasks, given the values of its first rows.
 
-    def rows(self) -> Iterator[tuple[int, list[Cell]]]:
-        """Yield the number and the cells of each row that is not blank."""
-        with self.source:
-            yield from (row for row in self.parse() if any(map(_is_filled, row[1])))
-
-
-class _Workbook(ExcelReader):  # type: ignore[misc]
-    """An open workbook.
-
-    Attributes:
-        is_calculated: False if its writer has left the formulas to the program that opens it.
+    A sheet that `follows` a table of several columns needs less evidence, because pandas too reads
+    the first sheet.
     """
+    if _READ_ME.fullmatch(title):
+        return True
+    is_prose = all(len(row) == 1 for row in start)
+    may_be_header = start if is_prose else [next((row for row in start if len(row) != 1), [])]
+    if any(str(value).strip().lower() in COMMON_NAMES for row in may_be_header for value in row):
+        return False
+    if _ABOUT.fullmatch(title):
+        return follows or is_prose
+    # A single word at the top may be the name of a column.
+    return follows and is_prose and " " in str(start[0][0]).strip()
 
-    def __init__(self, file: Any) -> None:
-        super().__init__(file, read_only=True, keep_links=False)
-        for part in self.archive.infolist():
-            if part.file_size > MAX_RECORD_SIZE and re.search("sheets/|Strings", part.filename):
-                self._check_record_sizes(part.filename)
-        self.read()
-        # openpyxl's own `fullCalcOnLoad` is true even if the file does not have it.
-        root = fromstring(self.archive.read(self.parser.workbook_part_name))
-        self.is_calculated = not any(
-            flags.get("fullCalcOnLoad") in ("1", "true")
-            or (flags.get("calcMode") == "manual" and flags.get("calcOnSave") in ("0", "false"))
-            for flags in root.findall("{*}calcPr")
-        )
 
-    def read_strings(self) -> None:
-        """Read the texts with their escapes. openpyxl drops those of literal text like _x0041_."""
-        if part := self.package.find(SHARED_STRINGS):
-            with self.archive.open(part.PartName[1:]) as source:
-                for _, node in iterparse(source):
-                    if node.tag.endswith("}si"):
-                        self.shared_strings.append(Text.from_tree(node).content)
-                        node.clear()
+class _Cell(NamedTuple):
+    """A cell that has a value or a formula. `source` is openpyxl's cell."""
 
-    def choose_sheet(self, name: str | None) -> Any:
-        """Return the named sheet, or else the only visible one that is not empty."""
-        sheets = {sheet.title: sheet for sheet in self.wb if any(_SheetParser(sheet).rows())}
-        visible = [sheet for sheet in sheets.values() if sheet.sheet_state == "visible"]
-        if name in sheets:
-            return sheets[name]
-        if name is None and len(visible) == 1:
-            return visible[0]
-        if not sheets:
-            raise EmptyFile
-        raise ReadError(f"The sheets with data are {listing([*sheets])}. Choose one with --sheet.")
+    row: int
+    column: int
+    value: Any
+    formula: str | None
+    source: Any
 
-    def declared_tables(self, sheet: Any) -> Iterator[tuple[Any, int]]:
-        """Yield the range of each of a sheet's tables, and its last row above any totals."""
-        if (path := get_rels_path(sheet._worksheet_path)) in self.valid_files:
-            relations = get_dependents(self.archive, path)
-            # Before openpyxl 3.1.3, the list is an attribute.
-            for relation in getattr(relations, "Relationship", relations):
-                if relation.Type.endswith("/table"):
-                    table = fromstring(self.archive.read(relation.target))
-                    area = CellRange(table.get("ref"))
-                    yield area, area.max_row - int(table.get("totalsRowCount", 0))
+    @property
+    def name(self) -> str:
+        return f"{get_column_letter(self.column)}{self.row}"
 
-    def font_styles(self) -> dict[int, FontStyle]:
-        """Return the font of each style, by the style's number."""
-        fonts = [FontStyle(font.sz or 11, bool(font.b), bool(font.i)) for font in self.wb._fonts]
-        styles = enumerate(self.wb._cell_styles)
-        return {number: fonts[one.fontId] for number, one in styles if one.fontId < len(fonts)}
+    @property
+    def is_filled(self) -> bool:
+        return self.formula is not None or _has_text(self.value)
 
-    def _check_record_sizes(self, part: str) -> None:
-        """Refuse an oversized row or text before the XML parser holds it in memory."""
-        size = 0
-        with self.archive.open(part) as source:
-            while block := source.read(_BLOCK_BYTES):
-                size = 0 if re.search(rb"</(\w+:)?(row|si)>|<row ", block) else size + len(block)
-                if size > MAX_RECORD_SIZE:
-                    raise OversizedRecord(part)
+    @property
+    def font(self) -> FontStyle | None:
+        try:
+            font = self.source.font
+        except IndexError:  # Some writers refer to styles that they do not define.
+            return None
+        return FontStyle(font.sz or 11, bool(font.b), bool(font.i))
 
 
 class _Placeholders:
@@ -201,52 +173,56 @@ class _Placeholders:
     same kind has another one.
     """
 
-    def __init__(self) -> None:
-        self._arrays: list[Any] = []  # the ranges of array formulas
+    def __init__(self, arrays: list[Any]) -> None:
+        self._arrays = arrays
         self._kinds_with_results: set[object] = set()
 
-    def add(self, cell: Cell) -> None:
+    def add(self, cell: _Cell) -> None:
         """Note a cell. All must be added before `has` is called."""
-        formula = cell["formula"]
-        if formula is not None and formula.get("t") == "array" and ":" in formula.get("ref"):
-            self._arrays.append(CellRange(formula.get("ref")))
-        if (kind := self._kind_of(cell)) and _text_of(cell["value"]) not in _PLACEHOLDERS:
+        if (kind := self._kind_of(cell)) and _text_of(cell.value) not in _PLACEHOLDERS:
             self._kinds_with_results.add(kind)
 
-    def has(self, cell: Cell) -> bool:
+    def has(self, cell: _Cell) -> bool:
         kind = self._kind_of(cell)
         return kind is not None and kind not in self._kinds_with_results
 
-    def _kind_of(self, cell: Cell) -> object:
+    def _kind_of(self, cell: _Cell) -> object:
         """Return a formula's column and functions, or the range of the array that fills a cell."""
-        if (formula := cell["formula"]) is not None:
-            return cell["column"], frozenset(_FUNCTION.findall(formula.text or ""))
-        return next((area.coord for area in self._arrays if _name_of(cell) in area), None)
+        if cell.formula is not None:
+            return cell.column, frozenset(_FUNCTION.findall(cell.formula))
+        return next((area.coord for area in self._arrays if cell.name in area), None)
 
 
 class _Sheet:
-    """The rows of a sheet as text. A first pass finds its width, formulas and merged ranges."""
+    """The rows of a sheet as text. A first pass finds its width, and its formulas' results."""
 
-    def __init__(self, workbook: _Workbook, sheet: Any) -> None:
+    def __init__(self, sheet: Any, layout: SheetLayout, *, is_calculated: bool) -> None:
         self._sheet = sheet
-        self._tables = list(workbook.declared_tables(sheet))
-        self._fonts = workbook.font_styles()
-        self._placeholders = None if workbook.is_calculated else _Placeholders()
+        self._layout = layout
+        self._placeholders = None if is_calculated else _Placeholders(layout.arrays)
         self._width = 0
-        parser = _SheetParser(sheet)
-        for _, cells in parser.rows():
-            for cell in filter(_is_filled, cells):
-                self._width = max(self._width, cell["column"])
+        for _, cells in self._filled_rows():
+            for cell in (cell for cell in cells if cell.is_filled):
+                self._width = max(self._width, cell.column)
                 if self._placeholders:
                     self._placeholders.add(cell)
-        self._merged_from: dict[int, list[Any]] = {}  # by their first row
-        for area in parser.merged_cells.mergeCell if parser.merged_cells else ():
-            self._merged_from.setdefault(area.min_row, []).append(area)
+
+    def _filled_rows(self) -> Iterator[tuple[int, list[_Cell]]]:
+        """Yield the number and the cells of each row that is not blank."""
+        for number, row in enumerate(self._sheet.iter_rows(), 1):
+            cells = []
+            for column, source in enumerate(row, 1):
+                formula = self._layout.formulas.get((number, column))
+                if source.value is not None or formula is not None:
+                    value = self._layout.texts.get((number, column), source.value)
+                    cells.append(_Cell(number, column, value, formula, source))
+            if cells and any(cell.is_filled for cell in cells):
+                yield number, cells
 
     def lines(self) -> Iterator[str]:
         """Yield each row as a record of CSV."""
         previous = 0
-        for number, cells in _SheetParser(self._sheet).rows():
+        for number, cells in self._filled_rows():
             yield from "\n" * (number - previous - 1)
             record = io.StringIO()
             csv.writer(record, quoting=csv.QUOTE_ALL).writerow(self._texts(cells))
@@ -257,14 +233,14 @@ class _Sheet:
         """Yield the rows below the header. A merged cell gives its text to all that it covers."""
         merged: list[tuple[Any, str]] = []
         end = header.last_line  # of the row above, with its merged cells
-        for number, cells in _SheetParser(self._sheet).rows():
+        for number, cells in self._filled_rows():
             if number < header.line:
                 continue
             for cell in cells:
                 self._check_value(cell)
             row = self._texts(cells)
             merged = [(area, text) for area, text in merged if area.max_row >= number]
-            for area in self._merged_from.get(number, ()):
+            for area in self._layout.merged.get(number, ()):
                 if area.min_col <= len(row) and (text := row[area.min_col - 1]):
                     merged.append((area, text))
             if number <= header.last_line or not "".join(row).strip(BLANK):
@@ -283,13 +259,13 @@ class _Sheet:
                 number,
                 is_apart=number > end + 1 or any(map(_is_aggregate, cells)),
                 is_note=is_note or self._is_declared_note(header, number, fields | shared),
-                font=self._fonts.get(next(filter(_is_filled, cells))["style_id"]),
+                font=next(cell for cell in cells if cell.is_filled).font,
             )
             end = max([number, *(area.max_row for area, _ in merged)])
 
     def _is_declared_note(self, header: Header, number: int, fields: dict[str, str]) -> bool | None:
         """Return whether the header's declared table rules a row out, or None if it cannot tell."""
-        for area, last_row in self._tables:
+        for area, last_row in self._layout.tables:
             if area.min_row == header.line:
                 if number <= area.max_row:
                     return number > last_row
@@ -298,22 +274,21 @@ class _Sheet:
                     return True
         return None
 
-    def _texts(self, cells: list[Cell]) -> list[str]:
+    def _texts(self, cells: list[_Cell]) -> list[str]:
         row = [_cell_text(None)] * self._width
         for cell in cells:
-            if cell["column"] <= self._width:
-                row[cell["column"] - 1] = _cell_text(cell["value"])
+            if cell.column <= self._width:
+                row[cell.column - 1] = _cell_text(cell.value)
         return row
 
-    def _check_value(self, cell: Cell) -> None:
+    def _check_value(self, cell: _Cell) -> None:
         """Raise ReadError if a cell has an error, or a placeholder for a formula's result."""
-        name = _name_of(cell)
-        if cell["data_type"] == "e":
-            raise ReadError(f"Cell {name} has the error {cell['value']}. Correct or clear it.")
-        is_empty = cell["formula"] is not None and (cell["value"], cell["data_type"]) == (None, "n")
+        if cell.source.data_type == "e":
+            raise ReadError(f"Cell {cell.name} has the error {cell.value}. Correct or clear it.")
+        is_empty = cell.value is None and cell.source.data_type == "n"
         if is_empty or (self._placeholders and self._placeholders.has(cell)):
             raise ReadError(
-                f"The formula in cell {name} was never calculated. Open the workbook in a "
+                f"The formula in cell {cell.name} was never calculated. Open the workbook in a "
                 "spreadsheet program, recalculate it (Ctrl+Shift+F9 in LibreOffice), and save it."
             )
 
@@ -336,24 +311,20 @@ def _merged_fields(merged: list[tuple[Any, str]], header: Header, number: int) -
     return fields
 
 
-def _name_of(cell: Cell) -> str:
-    return f"{get_column_letter(cell['column'])}{cell['row']}"
+def _has_text(value: Any) -> bool:
+    return bool(_text_of(value).strip(BLANK)) if isinstance(value, str) else value is not None
 
 
-def _is_filled(cell: Cell) -> bool:
-    return cell["formula"] is not None or bool(_text_of(cell["value"]).strip(BLANK))
+def _is_aggregate(cell: _Cell) -> bool:
+    return bool(cell.formula and _AGGREGATE.match(cell.formula))
 
 
-def _is_aggregate(cell: Cell) -> bool:
-    return cell["formula"] is not None and bool(_AGGREGATE.match(cell["formula"].text or ""))
-
-
-def _sums_rows_above(cell: Cell) -> bool:
-    if not _is_aggregate(cell):
+def _sums_rows_above(cell: _Cell) -> bool:
+    if not cell.formula or not _is_aggregate(cell):
         return False
-    column = get_column_letter(cell["column"])
-    cells_above = rf"[(,]{column}\d+:{column}{cell['row'] - 1}\)"
-    return bool(re.search(cells_above, cell["formula"].text.replace("$", "")))
+    column = get_column_letter(cell.column)
+    cells_above = rf"[(,]{column}\d+:{column}{cell.row - 1}\)"
+    return bool(re.search(cells_above, cell.formula.replace("$", "")))
 
 
 def _text_of(value: Any) -> str:

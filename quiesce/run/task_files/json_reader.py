@@ -14,8 +14,16 @@ from typing import Any, TextIO
 import msgspec
 from attrs import define
 
-from quiesce.run.task_files.task import MAX_RECORD_SIZE, OversizedRecord, ReadError, Task, excerpt
-from quiesce.run.task_files.text import check_decoded
+from quiesce.run.task_files.task import (
+    ID_FIELDS,
+    MAX_RECORD_SIZE,
+    PROMPT_FIELDS,
+    OversizedRecord,
+    ReadError,
+    Task,
+    excerpt,
+)
+from quiesce.run.task_files.text import refuse_nul
 
 _BLOCK_SIZE = 1 << 16
 # A number, literal or escape that ends this close to the end of the buffer may be incomplete.
@@ -203,8 +211,7 @@ class Scanner:
         line = start + self._buffer.count("\n", self._position, position)
         rest = self._buffer[position : position + 100].partition("\n")[0]
         before = self._buffer[max(0, position - 30) : position].rpartition("\n")[2]
-        if "\0" in rest[:2]:
-            check_decoded(before + rest, line, self._text.encoding)
+        refuse_nul(rest[:2], line)
         if position >= len(self._buffer):
             return ReadError(
                 "The file ends in the middle of the JSON. "
@@ -232,7 +239,12 @@ class Scanner:
 
 
 def read_json(
-    text: TextIO, *, forced_format: str | None, named_jsonl: bool, tasks_key: str | None
+    text: TextIO,
+    *,
+    forced_format: str | None,
+    named_jsonl: bool,
+    tasks_key: str | None,
+    is_one_of_many: bool,
 ) -> Iterator[Task]:
     r"""Return the file's tasks. The first value alone decides how the file is laid out.
 
@@ -241,6 +253,8 @@ def read_json(
         forced_format: The value of --format.
         named_jsonl: Whether the file's extension says JSONL.
         tasks_key: The value of --tasks-key.
+        is_one_of_many: Whether the file is one of several JSON files, so that an object that is
+            alone in it is a task unless it looks like a table.
     """
     if named_jsonl and not (forced_format or tasks_key):
         _check_first_line(text)
@@ -248,7 +262,13 @@ def read_json(
     first = scanner.peek()
     key = tasks_key
     if first == "{" and key is None and forced_format != "jsonl":
-        key = _find_wrapper_key(scanner, named_jsonl and forced_format is None)
+        try:
+            key = _find_wrapper_key(scanner, named_jsonl and forced_format is None)
+        except _AmbiguousObject:
+            text.seek(0)
+            again = Scanner(text)
+            if not (is_one_of_many and again.peek()) or _is_table(again.value()):
+                raise
     text.seek(0)
     reader = _Reader(forced_format, key, key_is_guessed=tasks_key is None)
     if key is not None or first == "[":
@@ -313,7 +333,7 @@ class _Reader:
             else:
                 task = self._read_task(scanner)
                 if self.key is not None and isinstance(task.fields.get(self.key), list):
-                    raise _ambiguous_object(self.key, task.where)
+                    raise _AmbiguousObject(self.key, task.where)
                 yield task
             at_start = False
             scanner.accept(",")
@@ -341,7 +361,7 @@ class _Reader:
                 for _ in scanner.elements():
                     yield self._read_task(scanner)
             elif self.key_is_guessed and name not in _METADATA_KEYS:
-                raise _ambiguous_object(key, start)
+                raise _AmbiguousObject(key, start)
             else:
                 _skip(scanner)
         if not found:
@@ -418,8 +438,28 @@ def _find_wrapper_key(scanner: Scanner, named_jsonl: bool) -> str | None:
         return None
     # The object is alone in the file, so it could be a whole data set in an unknown layout.
     if list_key or only_containers or ((objects_key or may_nest_tasks) and not is_jsonl):
-        raise _ambiguous_object(list_key or objects_key, start)
+        raise _AmbiguousObject(list_key or objects_key, start)
     return None
+
+
+def _is_table(members: dict[str, Any]) -> bool:
+    """Return whether an object seems to hold several tasks, in a list, by id or by column."""
+    own = (value for key, value in members.items() if key.lower() in ID_FIELDS | PROMPT_FIELDS)
+    if any(isinstance(value, str | int) for value in own):
+        return False
+    values = list(members.values())
+    if len(values) == 1 or all(map(str.isdigit, members)):
+        return True
+    if all(isinstance(value, dict) for value in values):
+        return bool(set.intersection(*map(set, values)))
+    lists = {key: value for key, value in members.items() if value and isinstance(value, list)}
+    if len(lists) == len(values) and not any(isinstance(one[0], list | dict) for one in values):
+        return len(set(map(len, values))) == 1
+    # The examples and the test cases within one task have an input or a text too.
+    prompts = PROMPT_FIELDS - {"input", "text"}
+    return any(isinstance(members.get(key), list | dict) for key in _LIST_KEYS) or any(
+        isinstance(one[0], dict) and not prompts.isdisjoint(one[0]) for one in lists.values()
+    )
 
 
 def _confirm_wrapper(key: str, line: int, is_jsonl: bool) -> str:
@@ -429,7 +469,7 @@ def _confirm_wrapper(key: str, line: int, is_jsonl: bool) -> str:
     """
     # In JSONL, a second line would show that the first one was a task after all.
     if is_jsonl:
-        raise _ambiguous_object(key, line)
+        raise _AmbiguousObject(key, line)
     return key
 
 
@@ -447,15 +487,17 @@ def _skip(scanner: Scanner, depth: int = 0) -> bool:
     return has_objects
 
 
-def _ambiguous_object(key: str | None, where: int | str) -> ReadError:
-    """Return the error for a JSON object that could be one task or a collection of them."""
-    otherwise = (
-        f"If the tasks are the list under {key!r}, pass --tasks-key {shlex.quote(key)}."
-        if key
-        else 'Otherwise write the tasks as a list. From pandas, use to_json(orient="records").'
-    )
-    return ReadError(
-        "This object could be one task or a collection of tasks. "
-        f"If it is one task, pass --format jsonl. {otherwise}",
-        where,
-    )
+class _AmbiguousObject(ReadError):
+    """A JSON object could be one task or a collection of them."""
+
+    def __init__(self, key: str | None, where: int | str) -> None:
+        otherwise = (
+            f"If the tasks are the list under {key!r}, pass --tasks-key {shlex.quote(key)}."
+            if key
+            else 'Otherwise write the tasks as a list. From pandas, use to_json(orient="records").'
+        )
+        super().__init__(
+            "This object could be one task or a collection of tasks. "
+            f"If it is one task, pass --format jsonl. {otherwise}",
+            where,
+        )

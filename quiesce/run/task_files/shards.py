@@ -8,14 +8,16 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import groupby, takewhile
+from itertools import groupby, islice, takewhile
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
 from quiesce.run.task_files.task import ReadError, Task
+from quiesce.run.task_files.text import plain_name
 from quiesce.run.task_files.versions import describe_overlap
 
 _METADATA = frozenset({"dataset_info.json", "dataset_infos.json"})
@@ -24,6 +26,10 @@ _SERIAL = re.compile(r"(?<![a-z])[0-9a-f]{8}[0-9a-f-]{8,}|[0-9]+")
 _NUMBERED = re.compile(r"([0-9]+)-of-([0-9]+)")
 _BEFORE_SHARD = re.compile(r"(?i)(part|partition|shard|chunk|batch|rank|worker|[0-9]-of)[-_. ]?$")
 _BEFORE_VERSION = re.compile(r"(?i)(?<![a-z])(v|ver|version|rev|revision|release)[-_. ]?$")
+_SPLIT_OR_SHARD = re.compile(
+    r"(?i)(?<![a-z])(train(ing)?|test|dev|val(id|idation)?|eval(uation)?)$"
+    r"|(?<![a-z])(part|shard|chunk).?[0-9]|[0-9]-of-[0-9]"
+)
 _PARTITION = re.compile(r"([^=/]+)=([^=/]*)")
 # The names that Spark, pyarrow, Dask, DuckDB, Polars and Hive give to the files of a partition.
 _PARTITION_FILE = re.compile(r"part[-.][0-9]|data_[0-9]|[0-9a-f]{32}|[0-9_]+(\.|$)")
@@ -56,9 +62,10 @@ def matching(pattern: Path) -> list[Path]:
 
 
 def in_folder(folder: Path, suffixes: Collection[str], split: str | None) -> list[Path]:
-    """Return the shards of the one data set in a folder, in order.
+    """Return the files of the one data set in a folder, in order.
 
-    Raises ReadError if the folder has no data set, several, or an incomplete one.
+    Raises ReadError if their names show that the folder has no data set, several, or an incomplete
+    one. `check_one_data_set` looks at their contents.
     """
     if (folder / "dataset_dict.json").is_file():
         splits = _listed(folder / "dataset_dict.json", "splits")
@@ -82,26 +89,69 @@ def in_folder(folder: Path, suffixes: Collection[str], split: str | None) -> lis
         files = [path for path in files if _has_word(_pattern_of(names[path]), split)] or [
             path for path in files if _has_word(str(names[path]), split)
         ]
-    patterns = [*dict.fromkeys(_pattern_of(names[path]) for path in files or names)]
+    patterns = _patterns(folder, files or names)
     if len(patterns) != 1 or not files:
-        raise ReadError(
-            f"Cannot tell which files have the tasks: {listing(patterns)}. Choose a "
-            "word of their names with --split, or give a subfolder, a file or a glob."
-        )
+        if not may_be_single_tasks(files):
+            raise _unclear_files(patterns)
+        # Several folders with several files each are usually splits.
+        if 1 < len(parents := {names[path].parent for path in files}) < len(files):
+            raise _unclear_files([str(parent / "*.json") for parent in in_order(parents)])
     for _, shards in groupby(files, lambda path: path.parent):
         _check_complete(list(shards))
     return files
 
 
-def refuse_versions(
+def may_be_single_tasks(files: Sequence[Path]) -> bool:
+    """Return whether these are several JSON files that are not named like splits or shards."""
+    plain = [*map(plain_name, files)]
+    if len(files) < 2 or any(path.suffix.lower() != ".json" for path in plain):
+        return False
+    names = {path.stem for path in plain}
+    if len(names) == 1:
+        names = {path.parent.name for path in plain}
+    return not all(map(_SPLIT_OR_SHARD.search, names))
+
+
+def check_one_data_set(
     folder: Path, files: Sequence[Path], read: Callable[[Path], Iterator[Task]]
 ) -> None:
-    """Raise ReadError if the names or the tasks of a folder's files show them to be versions."""
+    """Raise ReadError unless a folder's files are shards, or have one task of one kind each."""
+    if may_be_single_tasks(files) and len(patterns := _patterns(folder, files)) > 1:
+        keys = {}
+        for path in files:
+            if len(tasks := [*islice(read(path), 2)]) != 1:
+                raise _unclear_files(patterns)
+            keys[str(path.relative_to(folder))] = tuple(tasks[0].fields)
+        _check_alike(keys)
+        return
     if evidence := _evidence_of_versions(files, read):
         pattern = os.path.join(glob.escape(str(folder)), _pattern_of(files[0].relative_to(folder)))
         raise ReadError(
             f"The files seem to be versions and not shards, because {evidence}. "
             f"Give one file or, to play them all, the glob {shlex.quote(pattern)}."
+        )
+
+
+def _patterns(folder: Path, files: Iterable[Path]) -> list[str]:
+    return [*dict.fromkeys(_pattern_of(path.relative_to(folder)) for path in files)]
+
+
+def _unclear_files(patterns: Sequence[str]) -> ReadError:
+    return ReadError(
+        f"Cannot tell which files have the tasks: {listing(patterns)}. Choose a "
+        "word of their names with --split, or give a subfolder, a file or a glob."
+    )
+
+
+def _check_alike(keys: Mapping[str, Collection[str]]) -> None:
+    """Raise ReadError if a file may be no task, because it has too few of the usual `keys`."""
+    counts = Counter(key for found in keys.values() for key in found)
+    usual = {key for key, count in counts.items() if 2 * count > len(keys)}
+    odd = [name for name, found in keys.items() if 2 * len(usual.intersection(found)) <= len(usual)]
+    if odd:
+        raise ReadError(
+            f"Each file seems to be one task, but the others' keys are missing in {listing(odd)}. "
+            "Move away what is no task, or give a glob that matches the tasks."
         )
 
 
@@ -168,10 +218,13 @@ def _data_files(folder: Path, suffixes: Collection[str]) -> list[Path]:
     for parent, folders, names in os.walk(folder):
         folders[:] = [name for name in folders if not _is_hidden(name)]
         for name in names:
-            suffix = Path(name.lower().removesuffix(".gz")).suffix
+            suffix = plain_name(Path(name)).suffix.lower()
             if suffix in suffixes and name not in _METADATA and not _is_hidden(name):
                 files.append(Path(parent, name))
-    return in_order(files)
+    # Some programs leave the compressed file beside the one that they have unpacked.
+    return in_order(
+        path for path in files if plain_name(path) == path or not plain_name(path).exists()
+    )
 
 
 def _is_hidden(name: str) -> bool:

@@ -73,6 +73,10 @@ class EmptyFile(ReadError):
         super().__init__("The file has no tasks. Check that it was saved completely.")
 
 
+class DamagedData(ReadError):
+    """A file cannot be decompressed. The place is known only as the last task before it."""
+
+
 class OversizedRecord(ReadError):
     """A record exceeds `MAX_RECORD_SIZE`."""
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import gzip
+import io
 import re
 import threading
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -18,14 +17,22 @@ from quiesce.run.task_files import shards
 from quiesce.run.task_files.column_types import COLUMN_TYPES, apply_column_types
 from quiesce.run.task_files.csv_reader import TableOptions, read_table
 from quiesce.run.task_files.json_reader import read_json
-from quiesce.run.task_files.task import EmptyFile, ReadError, Task, TaskFileError, excerpt
+from quiesce.run.task_files.task import (
+    DamagedData,
+    EmptyFile,
+    ReadError,
+    Task,
+    TaskFileError,
+    excerpt,
+)
 from quiesce.run.task_files.text import (
     BINARY_FORMATS,
-    check_decoded,
     checked_lines,
     open_binary,
     open_text,
     peek,
+    plain_name,
+    refuse_nul,
     reject_mixed_encodings,
 )
 from quiesce.util.importing import install_command
@@ -62,7 +69,7 @@ class TaskFile:
     threads. An error is raised when its line is reached: iterate once to validate a whole file.
 
     Attributes:
-        path: A file, a folder or a glob. Text formats may be compressed with gzip.
+        path: A file, a folder or a glob. Text formats may be compressed.
         format: One of `FORMATS`. By default it is detected.
         delimiter: The character between the cells of a table. By default the header decides.
         encoding: The encoding of a file without a byte order mark. The default is UTF-8.
@@ -138,30 +145,38 @@ class TaskFile:
         task = None
         files = self.files()
         partitions = dict(zip(files, shards.partition_fields(self.path, files), strict=True))
+        is_one_of_many = shards.may_be_single_tasks(files)
+
+        def read_file(path: Path) -> Iterator[Task]:
+            return self._read(path, partitions[path], is_one_of_many=is_one_of_many)
+
         if self.path.is_dir() and not self.more_paths and not self._known_shards.issuperset(files):
             with _explaining(self.path):
-                shards.refuse_versions(self.path, files, lambda p: self._read(p, partitions[p]))
+                shards.check_one_data_set(self.path, files, read_file)
             self._known_shards.update(files)
-        for path, partition in partitions.items():
+        for path in files:
             suffix = "" if path == self.path else f" of {path}"
-            for task in self._read(path, partition):
+            for task in read_file(path):
                 read = task.with_texts() if self.cells_as_text and task.texts else task
                 yield evolve(read, where=task.where + suffix) if suffix else read
         if task is None:
             raise _error(self.path, str(EmptyFile()))
 
-    def _read(self, path: Path, partition: Mapping[str, Any]) -> Iterator[Task]:
+    def _read(
+        self, path: Path, partition: Mapping[str, Any], *, is_one_of_many: bool
+    ) -> Iterator[Task]:
         task = None
-        with _explaining(path), ExitStack() as stack:
+        typed = {name: kind for name, kind in self.column_types.items() if name not in partition}
+        with _explaining(path):
             try:
-                typed = {n: kind for n, kind in self.column_types.items() if n not in partition}
-                tasks = self._open(path, stack, typed)
-                if partition:
-                    tasks = (_in_partition(task, partition) for task in tasks)
-                if self.column_types:
-                    tasks = apply_column_types(tasks, self.column_types, self.decimal)
-                for task in tasks:
-                    yield task
+                with ExitStack() as stack:
+                    tasks = self._open(path, stack, typed, is_one_of_many=is_one_of_many)
+                    if partition:
+                        tasks = (_in_partition(task, partition) for task in tasks)
+                    if self.column_types:
+                        tasks = apply_column_types(tasks, self.column_types, self.decimal)
+                    for task in tasks:
+                        yield task
             except EmptyFile:
                 return
             except MemoryError:
@@ -169,11 +184,9 @@ class TaskFile:
                     "A record does not fit in memory. Put large data in a file of its own.",
                     f"after {task.where}" if task else None,
                 ) from None
-            except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-                raise ReadError(
-                    f"The gzip data is damaged or incomplete ({error}). Copy or compress it again.",
-                    f"after {task.where}" if task else None,
-                ) from error
+            except DamagedData as error:
+                error.where = f"after {task.where}" if task else None
+                raise
 
     def _invalid_option(self) -> str | None:
         """Return the error message for the first invalid option, or None if all are valid."""
@@ -200,7 +213,9 @@ class TaskFile:
             return f"Unknown --encoding {self.encoding!r}. Use a name such as utf-8 or cp1252."
         return None
 
-    def _open(self, path: Path, stack: ExitStack, typed: Mapping[str, str]) -> Iterator[Task]:
+    def _open(
+        self, path: Path, stack: ExitStack, typed: Mapping[str, str], *, is_one_of_many: bool
+    ) -> Iterator[Task]:
         """Open a file on `stack`, detect its format, and return an iterator over its tasks."""
         if path.is_dir():
             if self.more_paths:
@@ -213,10 +228,12 @@ class TaskFile:
         if self.sheet is not None and format_name != "xlsx":
             raise ReadError("The file is not an Excel workbook. Leave out --sheet.")
         if format_name in BINARY_FORMATS:
-            is_gzip = isinstance(file, gzip.GzipFile)
-            return self._read_binary(path, format_name, typed, is_gzip=is_gzip)
+            if not isinstance(file, io.BufferedReader):
+                title = _LIBRARIES[format_name][0]
+                raise ReadError(f"{title} cannot be read from a compressed file. Decompress it.")
+            return self._read_binary(path, format_name, typed)
         text = stack.enter_context(open_text(file, self.encoding))
-        named = _EXTENSIONS.get(Path(path.name.lower().removesuffix(".gz")).suffix)
+        named = _EXTENSIONS.get(plain_name(path).suffix.lower())
         if named in BINARY_FORMATS and not start:  # Even without rows, it would have a schema.
             raise ReadError("The file has 0 bytes, and so no tasks. Copy it again, or remove it.")
         if self._is_json(text, named):
@@ -226,6 +243,7 @@ class TaskFile:
                 forced_format=self.format,
                 named_jsonl=named == "jsonl",
                 tasks_key=self.tasks_key,
+                is_one_of_many=is_one_of_many,
             )
         else:
             delimiter = self.delimiter or ("\t" if self.format == "tsv" else None)
@@ -254,11 +272,9 @@ class TaskFile:
         return (Task(f"task {task['name']}", task) for task in playable)
 
     def _read_binary(
-        self, path: Path, format_name: str, typed: Mapping[str, str], *, is_gzip: bool
+        self, path: Path, format_name: str, typed: Mapping[str, str]
     ) -> Iterator[Task]:
         title, library, extra = _LIBRARIES[format_name]
-        if is_gzip:
-            raise ReadError(f"{title} cannot be read through gzip. Decompress the file.")
         if self.format not in (None, format_name):
             raise ReadError(f"The file is {title}. Remove --format {self.format}.")
         try:
@@ -291,7 +307,7 @@ class TaskFile:
             return False
         if named in ("json", "jsonl") and line.startswith(("{", "[", '"', "//", "/*", "#")):
             return True
-        check_decoded(line, number, text.encoding)
+        refuse_nul(line, number)
         raise ReadError(
             f"Cannot tell the format from {excerpt(line)}. If this is the header of a table, pass "
             "--format csv. If each line is the text of a task, pass --columns task. "

@@ -82,7 +82,8 @@ def test_row_numbers_from_pandas_are_named_index(files) -> None:
         ("a,a\n1,2\n", 1, "--header-line 1 --columns a,b", {"a": "1", "b": "2"}),
         ("id;cost, EUR\n1;2,5\n", 1, "--delimiter ';'", {"id": "1", "cost, EUR": "2,5"}),
         ("id|task\n1|a\n", 1, "--delimiter pipe", {"id": "1", "task": "a"}),
-        ('id\ttask\n1\t"Hi" I said\n', 2, "--no-quotes", {"id": "1", "task": '"Hi" I said'}),
+        ('id,task\n1,"Hi" I said\n', 2, "--no-quotes", {"id": "1", "task": '"Hi" I said'}),
+        ('id\ttask\n1\t"Hi I said\n', 2, "--no-quotes", {"id": "1", "task": '"Hi I said'}),
     ],
 )
 def test_the_flag_that_an_error_names_resolves_it(files, content, line, flags, task) -> None:
@@ -111,6 +112,20 @@ def test_a_bad_row_is_reported_with_its_line(files, good_rows, bad, cause) -> No
     message = files.error("t.csv", "id,task,answer\n" + "1,a,2\n" * good_rows + bad + "\n")
     assert message.startswith(f"line {good_rows + 2}:")
     assert cause in message
+
+
+def test_text_may_follow_a_quotation_in_a_tsv_file(files) -> None:
+    content = 'task\tid\n"Up" came before?\t1\n"a\n""b"""\t2\n"Cars" or Up\t3'
+    tasks = [task["task"] for task in files.read("t.tsv", content)]
+    assert tasks == ["Up came before?", 'a\n"b"', "Cars or Up"]
+    assert files.places("t.tsv", content) == ["line 2", "line 3", "line 5"]
+
+
+@pytest.mark.parametrize(
+    "rows", ['1\t"open\n2\t"b" c\n', '"1" a\t"open\n2\tb"\n', '"1\tsay "a" b\n', '"1" a\t"open']
+)
+def test_a_stray_quote_in_a_tsv_file_swallows_no_cells(files, rows) -> None:
+    assert files.error("t.tsv", f"id\ttask\n{rows}").startswith("line 2:")
 
 
 def test_a_value_in_a_column_without_a_name_is_an_error(files) -> None:

@@ -61,6 +61,39 @@ def test_several_visible_sheets_need_a_choice(files):
         )
 
 
+TABLE = [["Frage", "Antwort"], ["a", "b"]]
+PROSE = [["Made by our team."], ["Do not share."]]
+COLUMNS = [["column", "meaning"], ["id", "A number"], ["task", "The question"]]
+
+
+@pytest.mark.parametrize(
+    "sheets",
+    [
+        {"Sheet1": TABLE, "Read me": PROSE},
+        {"README": COLUMNS, "Sheet1": TABLE},
+        {"Notes": PROSE, "Sheet1": TABLE, "Hinweise": PROSE, "Data dictionary": COLUMNS},
+    ],
+)
+def test_sheets_that_explain_the_tasks_need_no_choice(files, sheets):
+    assert files.read("t.xlsx", workbook(**sheets)) == [{"Frage": "a", "Antwort": "b"}]
+
+
+@pytest.mark.parametrize(
+    "sheets",
+    [
+        {"train": TABLE, "test": TABLE, "Read me": PROSE},
+        {"Fragen": [["Frage"], ["a"]], "Codes": TABLE},
+        {"Codes": TABLE, "Fragen": [["Frage"], ["a"]]},
+        {"Hinweise": [["Hinweise"], *PROSE], "Fragen": [["Add 2 and 3."]]},
+        {"Notes": TABLE, "Codes": TABLE},
+        {"Codes": TABLE, "Instructions": [["My tasks"], ["id", "prompt"], [1, "a"]]},
+        {"Codes": TABLE, "More": [["task"], ["a"]]},
+    ],
+)
+def test_a_sheet_that_may_have_tasks_is_not_taken_for_notes(files, sheets):
+    assert "--sheet" in files.error("t.xlsx", workbook(**sheets))
+
+
 @pytest.mark.parametrize(("cell", "problem"), [("=1+1", "never calculated"), ("#REF!", "#REF!")])
 def test_a_cell_without_a_usable_value_is_an_error(files, cell, problem):
     error = files.error("t.xlsx", workbook(tasks=[["id", "answer"], [1, cell]]))
@@ -69,7 +102,7 @@ def test_a_cell_without_a_usable_value_is_an_error(files, cell, problem):
 
 def test_a_missing_library_is_named(files, monkeypatch):
     content = workbook(tasks=[["task"], ["a"]])
-    monkeypatch.setitem(sys.modules, "openpyxl.cell.text", None)
+    monkeypatch.setitem(sys.modules, "openpyxl.utils.escape", None)
     monkeypatch.delitem(sys.modules, "quiesce.run.task_files.excel_reader", raising=False)
     assert "[excel]" in files.error("t.xlsx", content)
 
@@ -106,7 +139,7 @@ def test_a_space_in_the_last_cell_of_a_sheet_is_skipped(files):
 
 
 def test_a_row_is_limited_but_a_sheet_is_not(files, monkeypatch):
-    monkeypatch.setattr("quiesce.run.task_files.excel_reader.MAX_RECORD_SIZE", 100_000)
+    monkeypatch.setattr("quiesce.run.task_files.excel_parts.MAX_RECORD_SIZE", 100_000)
     cell = "x" * 30_000
     assert len(files.read("t.xlsx", workbook(tasks=[["task"], *[[cell]] * 10]))) == 10
     assert "larger than" in files.error("t.xlsx", workbook(tasks=[["task"], [cell] * 10]))

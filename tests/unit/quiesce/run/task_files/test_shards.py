@@ -230,3 +230,74 @@ def test_only_the_folders_within_a_data_set_are_partitions(tmp_path, given, fiel
     write(tmp_path / "lr=1", "n=7/tasks.jsonl")
     [task] = TaskFile(tmp_path / "lr=1" / given)
     assert task.fields == {"q": "n=7/tasks.jsonl", **fields}
+
+
+def write_json(folder, contents):
+    for name, content in contents.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(json.dumps(content, indent=1))
+
+
+@pytest.mark.parametrize("names", ["t_1,t_2,t_10", "0a1b2c3d,c4d9e8ab,fe00aa11", "a/t,b/t,c/t"])
+@pytest.mark.parametrize(
+    "task",
+    [
+        lambda n: {"train": [{"input": [[n]]}], "test": [{"input": [[0]]}]},
+        lambda n: {"id": n, "examples": [{"question": "a"}]},
+        lambda n: {"scenario": {"goal": n}, "checks": {"actions": [{"name": "move"}]}},
+        lambda n: {"level": n, "steps": [{"name": "move"}], f"optional_{n}": True},
+    ],
+)
+def test_a_json_file_for_each_task_is_a_list_of_tasks(tmp_path, names, task):
+    files = {f"{name}.json": task(n) for n, name in enumerate(names.split(","))}
+    write_json(tmp_path, files)
+    for given in (tmp_path, tmp_path / "**/*.json"):
+        assert [task.fields for task in TaskFile(given)] == [*files.values()]
+
+
+@pytest.mark.parametrize("names", ["t_1,t_2", "algebra,geometry"])
+@pytest.mark.parametrize(
+    "table",
+    [
+        {"name": "set", "examples": [{"input": "a"}]},
+        {"name": "set", "entries": [{"question": "a"}]},
+        {"results": [{"q": "a"}]},
+        {"task": {"0": "a"}, "answer": {"0": 1}},
+        {"task": ["a", "b"], "answer": [1, 2]},
+        {"q1": {"q": "a"}, "q2": {"q": "b", "hint": "c"}},
+        {"0": "a", "1": "b"},
+        {"columns": ["task"], "data": [["a"]]},
+    ],
+)
+def test_a_table_in_each_json_file_is_not_taken_for_a_task(tmp_path, names, table):
+    write_json(tmp_path, {f"{name}.json": table for name in names.split(",")})
+    with pytest.raises(TaskFileError, match="one task or a collection"):
+        read(tmp_path)
+
+
+@pytest.mark.parametrize("names", ["part-1,part-2", "my_train,my_test", "train/t,test/t"])
+def test_a_file_that_is_named_like_a_split_or_a_shard_is_not_taken_for_a_task(tmp_path, names):
+    table = {"name": "set", "cases": [{"q": "a"}]}
+    write_json(tmp_path, {f"{name}.json": table for name in names.split(",")})
+    for given in (tmp_path, tmp_path / "**/*.json"):
+        with pytest.raises(TaskFileError):
+            read(given)
+
+
+def test_json_shards_may_still_be_lists_and_wrappers(tmp_path):
+    write_json(tmp_path, {"part-1.json": {"data": [{"q": 1}, {"q": 2}]}, "part-2.json": [{"q": 3}]})
+    assert read(tmp_path) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("others", "problem"),
+    [
+        ({"config.json": {"name": "set", "version": 1}}, "missing in 'config.json'"),
+        ({"all.json": [{"name": "a", "q": 1}] * 2}, "Cannot tell which files"),
+        ({"test/c.json": {"name": "c", "q": 1}}, "Cannot tell which files"),
+    ],
+)
+def test_other_files_among_those_of_single_tasks_are_refused(tmp_path, others, problem):
+    write_json(tmp_path, {f"{name}.json": {"name": name, "q": 1} for name in "ab"} | others)
+    with pytest.raises(TaskFileError, match=problem):
+        read(tmp_path)

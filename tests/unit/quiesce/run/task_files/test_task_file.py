@@ -1,16 +1,21 @@
 from __future__ import annotations
 
+import bz2
 import gzip
+import io
 import json
+import lzma
 import os
 import subprocess
 import sys
 import tracemalloc
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 
+from quiesce.participants.histories.archive_format import zstd
 from quiesce.run.task_files import TaskFile, TaskFileError
 
 TASKS = [{"id": "1", "task": "tea"}, {"id": "2", "task": "Café €5"}]
@@ -29,6 +34,45 @@ def test_unicode_encodings_and_gzip_are_detected(files, name, mark, encoding) ->
     assert files.read(name, content) == TASKS
     assert files.read(name, gzip.compress(content)) == TASKS
     assert files.read(f"{name}.gz", gzip.compress(content)) == TASKS
+
+
+def zipped(content, *names):
+    with zipfile.ZipFile(file := io.BytesIO(), "w", zipfile.ZIP_DEFLATED) as archive:
+        for name in names or ("tasks", "__MACOSX/._tasks"):
+            archive.writestr(name, content)
+    return file.getvalue()
+
+
+COMPRESSORS = {
+    "gz": gzip.compress,
+    "bz2": bz2.compress,
+    "XZ": lzma.compress,
+    "zst": zstd.compress,
+    "zip": zipped,
+}
+
+
+@pytest.mark.parametrize("name", SAMPLES)
+@pytest.mark.parametrize("extension", COMPRESSORS)
+def test_a_compressed_file_opens_by_its_extension(files, name, extension) -> None:
+    content = COMPRESSORS[extension](SAMPLES[name].encode())
+    assert files.read(f"{name}.{extension}", content) == TASKS
+    assert [task.fields for task in TaskFile(files.folder)] == TASKS
+    files.write(name, SAMPLES[name])
+    assert TaskFile(files.folder).files() == [files.folder / name]
+    for damaged in (content[:-20], content[:12] + bytes(40) + content[52:]):
+        assert "damaged" in files.error(f"{name}.{extension}", damaged)
+
+
+def test_a_download_that_was_decompressed_under_its_name_is_read(files) -> None:
+    assert files.read("t.csv.gz", SAMPLES["t.csv"]) == TASKS
+
+
+@pytest.mark.parametrize("compress", [bytes, gzip.compress])
+@pytest.mark.parametrize("mark", [b"", b"\xef\xbb\xbf"])
+def test_an_undecodable_byte_far_down_is_reported_with_its_line(files, compress, mark) -> None:
+    content = mark + b"task\n" + "é€\n".encode() * 9000 + b"caf\xe9\n" + b"a\n" * 9000
+    assert files.error("t.csv", compress(content)).startswith("line 9002:")
 
 
 @pytest.mark.parametrize("name", SAMPLES)
@@ -64,13 +108,15 @@ def test_text_appended_in_another_encoding_is_an_error(
         ("t.json", b'{"data": []}', "no tasks"),
         ("t.xlsx", b"PK\x03\x04\x14\x00", "Excel"),
         ("t.csv", b"\xd0\xcf\x11\xe0\xa1\xb1", "Excel"),
-        ("t.jsonl.zst", b"\x28\xb5\x2f\xfd\x00", "Decompress"),
+        ("t.jsonl", b"\x28\xb5\x2f\xfd\x00", "Decompress"),
         ("t.parquet", b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
         ("t.csv", b"\n<!DOCTYPE html>", "HTML"),
         ("t.csv", b"```csv\nid,task\n", "code fence"),
         ("t.txt", b"Hello, world\nGoodbye, world\n", "--columns task"),
         ("t.jsonl", b"Hello, world\nGoodbye, world\n", "--columns task"),
-        ("t.jsonl.gz", gzip.compress(b'{"a":1}\n' * 9, mtime=0)[:-6], "gzip"),
+        ("t.jsonl.gz", gzip.compress(b'{"a":1}\n' * 9, mtime=0)[:-6], "incomplete"),
+        ("t.zip", zipped(b"task\na", "a.csv", "b.csv"), "Unpack"),
+        ("t.parquet.xz", lzma.compress(b"PAR1\x15"), "Decompress"),
     ],
 )
 def test_a_file_without_readable_tasks_is_explained(files, name, content, cause) -> None:
@@ -101,7 +147,7 @@ def test_an_invalid_flag_is_named(files, flags) -> None:
 
 @pytest.mark.parametrize(
     "appended",
-    [b"a;b;c\n" * 99, b"id,task\n1,a\n", b"caf\xe9,x\n", b'{"a":1}\n', b'["a"]\n', b'"open\n'],
+    [b"a;b;c\n" * 99, b"id,task\n1,a\n", b'{"a":1}\n', b'["a"]\n', b'"open\n'],
 )
 @pytest.mark.parametrize(
     ("name", "content"),
