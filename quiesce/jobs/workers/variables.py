@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 import httpx
 from attrs import field, frozen
-from dotenv.main import DotEnv
+from dotenv.main import resolve_variables
+from dotenv.parser import parse_stream
 
 from quiesce.jobs.workers.hosted_api import NO_KEY
 from quiesce.jobs.workers.request_hooks import Hook, add_hook, call_before, is_below
@@ -178,8 +179,12 @@ def dotenv_values() -> dict[str, str]:
         data = path.read_bytes() if path.is_file() else b""
         # A comment in a legacy encoding must not hide the keys.
         text = io.StringIO(data.decode(json.detect_encoding(data), "replace"), newline=None)
+        bindings = list(parse_stream(text))
+        for line in (binding.original.line for binding in bindings if binding.error):
+            _warn_once(f"Ignoring a statement near line {line} of .env. Write it as NAME=VALUE.")
+        pairs = ((binding.key, binding.value) for binding in bindings if binding.key)
         # As in `load_dotenv`, ${NAME} is the environment's value if the file has one too.
-        values = DotEnv(None, stream=text, override=False).dict()
+        values = resolve_variables(pairs, override=False)
         return {name: value for name, value in values.items() if value}
     return {}
 

@@ -55,6 +55,14 @@ def test_a_dotenv_file_gives_the_values_of_load_dotenv(monkeypatch, tmp_path, co
     assert "MINE" not in os.environ
 
 
+def test_a_line_that_sets_no_variable_is_reported_once(monkeypatch, tmp_path, caplog):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / ".env").write_text("MINE=x\nsource other.sh\n")
+    assert variables.dotenv_values() == variables.dotenv_values() == {"MINE": "x"}
+    [record] = caplog.records
+    assert "line 2" in record.getMessage()
+
+
 def test_reading_a_variable_that_only_the_trainer_has_warns_once(caplog):
     variables.warn_when_read(["GRADER_STRICT", "NEVER_READ", "PATH"])
     for name in ("GRADER_STRICT", "GRADER_STRICT", "NOWHERE_SET", "PATH"):
