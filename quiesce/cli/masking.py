@@ -10,7 +10,7 @@ from typing import Any
 
 from quiesce.cli.context import root_above
 from quiesce.jobs.reporting.key_digests import KeyDigests
-from quiesce.jobs.workers.variables import DEFAULT_KEY, dotenv_values, users_value
+from quiesce.jobs.workers.users_keys import DEFAULT_KEY, dotenv_values, users_value
 from quiesce.participants.histories.conversation import Conversation, conversation
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.credentials import (

@@ -62,7 +62,8 @@ def settings_from(args: argparse.Namespace, earlier: BatchSettings) -> BatchSett
 
 def _model_urls(given: tuple[str, ...]) -> tuple[str, ...]:
     """Return the values of --model, or else the user's OPENAI_BASE_URL."""
-    from quiesce.jobs.workers.variables import BASE_URL, users_value
+    from quiesce.jobs.workers.users_keys import users_value
+    from quiesce.jobs.workers.variables import BASE_URL
 
     for text in given:
         if not _ADDRESS.match(text):

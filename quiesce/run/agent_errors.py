@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from tqdm import tqdm
 
-from quiesce.jobs.workers.variables import dotenv_values
+from quiesce.jobs.workers.users_keys import dotenv_values
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.storage.journal.credentials import add_known_keys
 from quiesce.storage.journal.url_keys import masked_error

@@ -17,13 +17,8 @@ from quiesce.jobs.launching.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.launching.user_code import sources_of
 from quiesce.jobs.tools import Tool
 from quiesce.jobs.workers.hosted_api import NO_KEY
-from quiesce.jobs.workers.variables import (
-    BASE_URL,
-    DEFAULT_KEY,
-    ModelAccess,
-    openai_url,
-    users_value,
-)
+from quiesce.jobs.workers.users_keys import DEFAULT_KEY, users_value
+from quiesce.jobs.workers.variables import BASE_URL, ModelAccess, openai_url
 from quiesce.models.sampling import checked_sampling
 from quiesce.models.trained_models import TrainedModels
 from quiesce.participants.gym.protocol.placement import service_of

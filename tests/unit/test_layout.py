@@ -24,7 +24,7 @@ PLACES = {
         "quiesce/jobs/session_dict",
         "storage/journal/pickling",
     ),
-    "dotenv": ("quiesce/jobs/workers/variables", "quiesce/sandboxes/terminal/compose_file"),
+    "dotenv": ("quiesce/jobs/workers/users_keys", "quiesce/sandboxes/terminal/compose_file"),
     "obstore": ("storage/bucket",),
     "ray": (
         "participants/transfer_queue",

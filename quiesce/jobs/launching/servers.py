@@ -25,7 +25,8 @@ from quiesce.jobs.options import check_keys
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
 from quiesce.jobs.workers.hosted_api import HostedApi
 from quiesce.jobs.workers.proxies import OutboundTransport, note_choices
-from quiesce.jobs.workers.variables import DefaultClient, ModelAccess, dotenv_values
+from quiesce.jobs.workers.users_keys import dotenv_values
+from quiesce.jobs.workers.variables import DefaultClient, ModelAccess
 from quiesce.jobs.workers.worker_monitor import RESTART_WITHIN_S
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.data_plane.plane import CaptureSink

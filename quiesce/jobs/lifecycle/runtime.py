@@ -38,7 +38,7 @@ from quiesce.jobs.lifecycle.tail_upload import uploading_tail
 from quiesce.jobs.playing.controllers import JobController, JobControllerPart
 from quiesce.jobs.playing.ledger_log import QueueingBarrier
 from quiesce.jobs.reporting.key_digests import KeyDigests
-from quiesce.jobs.workers.variables import DEFAULT_KEY, users_value
+from quiesce.jobs.workers.users_keys import DEFAULT_KEY, users_value
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.storage.folder.access import modes_for

@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import io
-import json
 import multiprocessing.process
 import os
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from contextvars import Context
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import httpx
 from attrs import field, frozen
-from dotenv.main import resolve_variables
-from dotenv.parser import parse_stream
 
 from quiesce.jobs.workers.hosted_api import NO_KEY
 from quiesce.jobs.workers.request_hooks import Hook, add_hook, call_before, is_below
+from quiesce.jobs.workers.users_keys import DEFAULT_KEY, dotenv_values, warn_once
 from quiesce.replay.patches.replacing import replace
 from quiesce.servers.http.asgi import LOOPBACK
 from quiesce.util.logs import logger
@@ -32,7 +27,6 @@ if TYPE_CHECKING:
 log = logger("quiesce.job")
 
 BASE_URL = "OPENAI_BASE_URL"
-DEFAULT_KEY = "OPENAI_API_KEY"
 OPENAI_URL = "https://api.openai.com/v1"
 
 _NO_PROXY = ("no_proxy", "NO_PROXY")
@@ -70,7 +64,7 @@ class ModelAccess:
             if headers.get(name) in [prefix + key for key in defaults] and is_below(url, self.urls):
                 headers[name] = f"{prefix}{self.key}"
             elif headers.get(name) == prefix + NO_KEY:
-                _warn_once(
+                warn_once(
                     "A call to another URL than --model has no API key, because the key of "
                     f"--api-key-env is only for the model. If it needs one, set {DEFAULT_KEY}."
                 )
@@ -138,7 +132,7 @@ class DefaultClient:
             return NO_KEY
         is_elsewhere = not is_below(f"{url}/", self.urls) if url else variables.get(DEFAULT_KEY)
         if name == BASE_URL and is_elsewhere:
-            _warn_once(
+            warn_once(
                 f"An OpenAI client without a base_url calls {url or OPENAI_URL}, because "
                 f"{BASE_URL if url else DEFAULT_KEY} is set, so its calls are not trained on. If "
                 f"it is the policy's client, pass base_url={str(self.urls[0])!r}."
@@ -164,34 +158,6 @@ def openai_url(model: str) -> str:
     """Return a model's URL, with `/v1` appended if it has no path."""
     url = model.rstrip("/")
     return url if url.count("/") > 2 else f"{url}/v1"
-
-
-@functools.cache
-def _warn_once(message: str) -> None:
-    # A log record reads the clock, and a replay in another process may not log here.
-    Context().run(log.warning, message)
-
-
-def dotenv_values() -> dict[str, str]:
-    """Return the variables that the working folder's `.env` file sets, except empty ones."""
-    path = Path(".env")
-    with contextlib.suppress(OSError):
-        data = path.read_bytes() if path.is_file() else b""
-        # A comment in a legacy encoding must not hide the keys.
-        text = io.StringIO(data.decode(json.detect_encoding(data), "replace"), newline=None)
-        bindings = list(parse_stream(text))
-        for line in (binding.original.line for binding in bindings if binding.error):
-            _warn_once(f"Ignoring a statement near line {line} of .env. Write it as NAME=VALUE.")
-        pairs = ((binding.key, binding.value) for binding in bindings if binding.key)
-        # As in `load_dotenv`, ${NAME} is the environment's value if the file has one too.
-        values = resolve_variables(pairs, override=False)
-        return {name: value for name, value in values.items() if value}
-    return {}
-
-
-def users_value(name: str) -> str:
-    """Return a variable's value, or else the one in `.env`, or "". Nothing is exported."""
-    return os.environ.get(name, "").strip() or dotenv_values().get(name, "").strip()
 
 
 def warn_when_read(names: Iterable[str]) -> None:

@@ -236,6 +236,16 @@ def test_replay_names_the_missing_extra(root: Path) -> None:
     assert "[server]" in done.stderr
 
 
+@pytest.mark.parametrize("command", ["ls", "status", "rollouts"])
+def test_the_commands_that_read_snapshots_need_no_extra(root: Path, command: str) -> None:
+    missing = dict.fromkeys(["starlette", "uvicorn", "numpy", "orjson", "cloudpickle", "yaml"])
+    code = f"import sys; sys.modules |= {missing}; import quiesce.cli as c; sys.exit(c.main())"
+    done = subprocess.run(
+        [sys.executable, "-c", code, command, root], capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_the_columns_show_the_place_that_differs() -> None:
     def asked(word: str) -> Act:
         text = f"{'long ' * 500}{word}{' 語' * 500}"

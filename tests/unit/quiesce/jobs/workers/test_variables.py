@@ -5,9 +5,10 @@ import os
 import pytest
 
 from quiesce.jobs.launching.interpreter import HASH_SEED, InterpreterSettings
-from quiesce.jobs.workers import variables
+from quiesce.jobs.workers import users_keys, variables
 from quiesce.jobs.workers.hosted_api import NO_KEY
-from quiesce.jobs.workers.variables import DEFAULT_KEY, ModelAccess
+from quiesce.jobs.workers.users_keys import DEFAULT_KEY
+from quiesce.jobs.workers.variables import ModelAccess
 
 
 @pytest.fixture(autouse=True)
@@ -51,14 +52,14 @@ def test_a_dotenv_file_gives_the_values_of_load_dotenv(monkeypatch, tmp_path, co
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("EXPORTED", "environment")
     (tmp_path / ".env").write_bytes(content)
-    assert variables.users_value("MINE") == value
+    assert users_keys.users_value("MINE") == value
     assert "MINE" not in os.environ
 
 
 def test_a_line_that_sets_no_variable_is_reported_once(monkeypatch, tmp_path, caplog):
     monkeypatch.chdir(tmp_path)
     (tmp_path / ".env").write_text("MINE=x\nsource other.sh\n")
-    assert variables.dotenv_values() == variables.dotenv_values() == {"MINE": "x"}
+    assert users_keys.dotenv_values() == users_keys.dotenv_values() == {"MINE": "x"}
     [record] = caplog.records
     assert "line 2" in record.getMessage()
 
