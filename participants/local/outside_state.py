@@ -8,7 +8,7 @@ import os
 import random
 import textwrap
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from itertools import islice
@@ -25,6 +25,8 @@ from quiesce.participants.local.fingerprints import Fingerprint
 Access = Literal["read", "assign", "effect"]
 Name = tuple[str, ...]  # a dotted name
 _SEEDING = ("seed", "manual_seed")
+# No instance runs these. `checkpointed` adds the first, and Python 3.14 the others.
+_OF_THE_CLASS = ("__init_subclass__", "__annotate__", "__annotate_func__")
 MAX_OBJECTS = 200  # per variable; a large constant must not slow down every call
 MAX_FILES = 64  # per session, for the same reason
 _CLOCK_TICK_S = 0.02  # file times come from a coarser clock
@@ -82,10 +84,7 @@ class _Usage:
             if not libraries.is_library(base):
                 members = dict(vars(base))
                 for name in members if methods is None else methods:
-                    # `checkpointed` adds this hook, and no instance runs it.
-                    if name != "__init_subclass__" and (
-                        function := _function_of(members.get(name))
-                    ):
+                    if name not in _OF_THE_CLASS and (function := _function_of(members.get(name))):
                         self._pending.append((function, kind))
 
     def _read_function(self, function: FunctionType, kind: type | None) -> None:
@@ -250,9 +249,14 @@ def _dotted(node: ast.AST) -> Name:
 
 
 class OutsideState:
-    """Watches what a session's code reads outside of the session. Create it before the session."""
+    """Watches what a session's code reads outside of the session. Create it before the session.
 
-    def __init__(self) -> None:
+    Args:
+        saved_seeds: The seeding functions whose generators are saved with the rollout.
+    """
+
+    def __init__(self, saved_seeds: Collection[str] = ()) -> None:
+        self._saved_seeds = saved_seeds
         self._began = time.time() - _CLOCK_TICK_S
         self._classes: set[type] = set()
         self._digests: dict[Variable, str] = {}
@@ -317,8 +321,8 @@ class OutsideState:
             return set()
         if usage.external and not saved.external:
             self._reason = f"it uses {min(usage.external)}, so its state may be in another process"
-        if usage.seeds:
-            self._reason = f"it seeds a shared random generator with {min(usage.seeds)}"
+        if seeds := usage.seeds.difference(self._saved_seeds):
+            self._reason = f"it seeds a shared random generator with {min(seeds)}"
         self._assigned |= usage.assigns
         for variable in usage.reads - saved.reads:
             self._watch_variable(variable)

@@ -141,14 +141,14 @@ class Declaration:
         """The names of the methods whose calls are saved."""
         return self.methods if self.close is None else (*self.methods, self.close)
 
-    def watch(self, instance: object) -> OutsideState | None:
+    def watch(self, instance: object, saved_seeds: Collection[str] = ()) -> OutsideState | None:
         """Start watching the globals and files that an environment uses, which its pickle lacks.
 
         Returns None if the user has declared the pickle complete.
         """
         if self.complete:
             return None
-        outside = OutsideState()
+        outside = OutsideState(saved_seeds)
         if self.session is None:
             outside.watch_classes([type(instance)])
         else:

@@ -325,6 +325,17 @@ class SharedObjects:
         outside = self._holder.outside()
         if saved.named is None:
             return LoadedState(pickles.loads(saved.state, outside))
+        originals = self._originals(saved, arguments)
+        return LoadedState(*pickles.loads(saved.state, outside, originals))
+
+    def check(self, data: bytes, arguments: Mapping[str, Any]) -> None:
+        """Raise `Untrusted` where `loads` would, without unpickling the state."""
+        self._originals(msgspec.msgpack.decode(data, type=_Saved), arguments)
+
+    def _originals(self, saved: _Saved, arguments: Mapping[str, Any]) -> list[Any]:
+        if saved.named is None:
+            return []
+        outside = self._holder.outside()
         finder = Names({**self._roots(arguments), "state": self._holder.parts()})
         names, changed_copies = pickles.loads(saved.named, outside)
         try:
@@ -347,7 +358,7 @@ class SharedObjects:
         if differing:
             shared = self._described(differing[0])
             raise Untrusted(f"other code refers to {shared}, which differs from the saved one")
-        return LoadedState(*pickles.loads(saved.state, outside, originals))
+        return originals
 
     def _with_names(self, data: bytes, *, has_reply: bool) -> bytes:
         """Convert a pickle with copies of everything, which releases up to 0.4.0 have stored."""
@@ -380,6 +391,20 @@ def load_alone(holder: Holder, data: bytes) -> None:
         _, copies = pickles.loads(saved.named, outside)
         copies += pickles.loads(saved.copies, outside, copies.copy())
         holder.set_state(pickles.loads(saved.state, outside, copies)[0])
+
+
+def shared_parts(session: object, values: Mapping[str, Any]) -> dict[str, list[Any]]:
+    """Return the parts of each value that more than the session and this mapping refer to.
+
+    A function counts as such a part, because it can change what its variables refer to.
+    """
+    stops = {id(session)}
+    shared = Walk(stops).below([session, values]).shared() - stops
+    walks = {name: Walk(stops).below([[value]]) for name, value in values.items()}
+    return {
+        name: [*(part for number, part in walk.found.items() if number in shared), *walk.functions]
+        for name, walk in walks.items()
+    }
 
 
 def _ids(named: pickles.Named) -> set[int]:

@@ -29,12 +29,14 @@ class Export:
             of that kind, and None if no digest was computed.
         has_reply: The pickle also contains the last reply, because the two share an object.
         plain: The state's pickle with copies of everything, which is not stored.
+        has_shared: The pickle names objects that other code refers to.
     """
 
     data: bytes
     fingerprint: str | None
     has_reply: bool = False
     plain: bytes = field(default=b"", repr=False)
+    has_shared: bool = False
 
 
 class StateExporter:
@@ -112,7 +114,7 @@ class StateExporter:
             raise
         except Exception as error:
             raise Untrusted(str(error) if isinstance(error, ValueError) else repr(error)) from error
-        return Export(data, export.fingerprint, plan.has_reply, export.plain)
+        return Export(data, export.fingerprint, plan.has_reply, export.plain, bool(plan.names))
 
     def export_copies(self, reply: Any) -> Export:
         """Pickle the state with copies of all its objects, and with a reply that shares one."""
@@ -171,6 +173,10 @@ class StateExporter:
                 shared_before.update_shared()
                 shared_before.arrange_sets()
         return loaded.reply
+
+    def check_shared(self, data: bytes, arguments: Mapping[str, Any]) -> None:
+        """Raise `Untrusted` if a shared object is not as this saved state needs it."""
+        self._shared.check(data, arguments)
 
     def _loads(self, export: Export, arguments: Mapping[str, Any]) -> LoadedState:
         if not self.has_hooks:

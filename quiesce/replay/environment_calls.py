@@ -2,6 +2,10 @@
 
 A method runs as a step does, but in its caller's thread, on its run's clock and with its run's
 temporary folder.
+
+A replay that lacks a call's state executes the call, with the random numbers and ids that it had.
+If the state was never saved, the object's later calls are plain code. So a replay does no more than
+it would without the declaration.
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ import contextlib
 import functools
 import hashlib
 import inspect
+import itertools
 import os
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context
@@ -20,6 +25,7 @@ from typing import Any
 from quiesce.participants.local import references
 from quiesce.participants.local.fingerprints import Given
 from quiesce.participants.local.libraries import has_own_setstate
+from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.playing import digest
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.sessions import Arguments, Declaration, Function, Method
@@ -28,17 +34,20 @@ from quiesce.participants.local.states import StateExporter
 from quiesce.replay import call_inputs, step_values
 from quiesce.replay.context import (
     CURRENT,
+    STEP_CALL,
     STEP_OF,
     TOOL_WORK,
     current_run,
 )
 from quiesce.replay.environments import (
     BY_ID,
+    STATE_HEADER,
     Environment,
     Environments,
     InThread,
     Origin,
     SavedState,
+    described,
     on_loop,
 )
 from quiesce.replay.file_changes import Stamps, stamps_before
@@ -46,7 +55,7 @@ from quiesce.replay.mailbox import Mailbox
 from quiesce.replay.step_values import Ending
 from quiesce.replay.steps import StepCall, release_generators
 from quiesce.storage.journal.journal import Failure
-from quiesce.storage.journal.saved_calls import NEW_IDS
+from quiesce.storage.journal.saved_calls import NEW_IDS, REPEATABLE
 from quiesce.storage.journal.unrecorded import STEP_FILES
 from quiesce.util.reply import Reply
 
@@ -55,6 +64,7 @@ NOT_SEEN = (
     "the rollout has not called a constructor that `checkpointed` knows. Create the object inside "
     "the agent. If it is of a dataclass that inherits the declaration, declare that class too"
 )
+READS_CLOCK = "a method reads a clock instead of `quiesce.elapsed()`"
 NO_KEY = "a crash may have interrupted a call that has no key"
 _CONSTRUCTING: set[int] = set()
 
@@ -71,7 +81,7 @@ def construct(method: Method, init: Function, args: Any, kwargs: Any) -> None:
         return
     kind: Any = type(instance)
     arguments = method.arguments(args, kwargs, instance)
-    outside = Context().run(options.watch, instance)
+    outside = _watch(run, options, instance)
 
     def add(make: Callable[[], object]) -> None:
         shares = None in arguments.as_json.values()
@@ -118,6 +128,10 @@ async def await_method(method: Method, function: Function, args: Any, kwargs: An
         return call.result(outcome)
 
 
+def _watch(run: Any, options: Declaration, instance: object) -> OutsideState | None:
+    return Context().run(options.watch, instance, run.seeded.saved_seeds)
+
+
 def _add(run: Any, options: Declaration, state: StateExporter, origin: Origin) -> Environment:
     if run.environments is None:
         run.environments = Environments(run)
@@ -134,7 +148,7 @@ def _call_for(method: Method, function: Function, args: Any, kwargs: Any) -> Env
     holder = args[0] if options.session is None else options.session(*args, **kwargs)
     environment = BY_ID.get(id(holder))
     if environment is None and options.session is not None and current_run() is not None:
-        outside = Context().run(options.watch, args[0])
+        outside = _watch(run, options, args[0])
         environment = _add(run, options, options.exporter(args[0], holder, outside), Origin())
     if environment is None:
         if current_run() is not None and id(holder) not in _CONSTRUCTING:
@@ -176,11 +190,13 @@ class EnvironmentCall(StepCall):
         overlaps_any: The same for any checkpointed object of its run.
         has_drawn_ids: Whether it has drawn a value that would be another if it ran again.
         has_read_clock: Whether the user's code has read a clock while the method was executing.
+        has_effects: Whether it has used a process or a connection, or changed a file of the host.
     """
 
     is_environment = True
     has_drawn_ids = False
     has_read_clock = False
+    has_effects = False
     is_executing = False
     _reopens = False  # whether it repeats, with its key, the call that has opened a session
 
@@ -208,6 +224,11 @@ class EnvironmentCall(StepCall):
         self.was_closed = False
         self._task: asyncio.Task[Any] | None = None
         self._is_cancelled = False
+        self._is_replayed = False  # whether it has been executed although it has a saved outcome
+        self._why_unsaved = ""
+        self._took_s = 0.0
+        self._id_seed = ""
+        self._id_numbers = itertools.count()
         environment.calls += 1
         self.overlaps_own = self.overlaps_any = False
         for other in list(run.environments.open_calls):
@@ -241,18 +262,18 @@ class EnvironmentCall(StepCall):
             return await self.finish()
 
         outcome: Reply | Failure = self.run.transport.step_now(
-            self.name, self._digest, lambda: self._without_waiting(whole()), self._inputs
+            self.name, self._digest, lambda: self._without_waiting(whole()), self._inputs, self
         )
         return outcome
 
-    def _without_waiting(self, work: Coroutine[Any, Any, Reply | Failure]) -> Reply | Failure:
+    def _without_waiting[T](self, work: Coroutine[Any, Any, T]) -> T:
         with contextlib.closing(work):
             try:
                 work.send(None)
                 self.environment.run_again("a blocking method cannot wait for an async hook")
             except StopIteration as end:
-                outcome: Reply | Failure = end.value
-                return outcome
+                value: T = end.value
+                return value
 
     def record_from_thread(self) -> Reply | Failure:
         """Record a call on the event loop, and meanwhile do its blocking work in this thread."""
@@ -292,7 +313,7 @@ class EnvironmentCall(StepCall):
         except Exception as error:  # noqa: BLE001  # the hooks are user code
             is_needed = not may_lack_session or self.run.has_stuck_thread
             if is_needed or self.run.may_have_used_lost_session():
-                environment.run_again(f"its session is lost ({_described(error)})")
+                environment.run_again(f"its session is lost ({described(error)})")
             self._has_session = False
             environment.is_closed = True
         if must_mark:
@@ -319,10 +340,10 @@ class EnvironmentCall(StepCall):
             if not self.overlaps_own:
                 self.environment.state.begin_calls()
         except Exception as error:  # noqa: BLE001  # user classes may raise anything
-            self.environment.stop_saving(f"it cannot be read ({_described(error)})")
+            self._why_unsaved = f"it cannot be read ({described(error)})"
 
     def _passed_in(self) -> dict[str, object]:
-        return {**self.environment.origin.arguments, **self._arguments.values}
+        return {**self.environment.shared_arguments, **self._arguments.values}
 
     async def _work(self) -> Reply | Failure:
         """Call the method. Its outcome is encoded later, in `finish`."""
@@ -345,6 +366,7 @@ class EnvironmentCall(StepCall):
         if (work := TOOL_WORK.get()) is not None:
             work.users = None  # Its calls to the job's model are its run's, and are held as those.
         self.is_executing = True
+        began_s = self.run.catch_up.now_s()
         self.was_closed, self.environment.is_closed = self.environment.is_closed, self.closes
         try:
             with self.environment.executing():
@@ -356,6 +378,7 @@ class EnvironmentCall(StepCall):
                 raise
         finally:
             self._task = None
+            self._took_s = self.run.catch_up.now_s() - began_s
             self.is_executing = False
             release_generators()
 
@@ -371,6 +394,8 @@ class EnvironmentCall(StepCall):
             self._check_session(has_failed=ending.error is not None)
         began_s = monotonic()
         outcome: Reply | Failure = await self._outside_run(lambda: self._outcome_of(ending))
+        if isinstance(outcome, Reply) and environment.is_unsaved and self._can_repeat:
+            self.run.clock.worked_s += self._took_s  # A replay cannot skip that time.
         environment.is_slow_to_export = monotonic() - began_s > SLOW_EXPORT_S
         if self._reopens:  # A cached result can outlast its session.
             environment.phase = "detached"
@@ -389,7 +414,12 @@ class EnvironmentCall(StepCall):
         if environment.is_unsaved or isinstance(outcome, Failure):
             environment.is_unsaved = True
             return outcome
+        headers = [*outcome.headers, *[NEW_IDS] * self.has_drawn_ids]
         try:
+            if self._why_unsaved:
+                raise Untrusted(self._why_unsaved)
+            if self.has_read_clock and self._can_repeat:  # A saved time would count the downtime.
+                raise Untrusted(READS_CLOCK)
             if name := self._given.find_changed(self._passed_in()):
                 raise Untrusted(f"a method changes its argument {name!r}")
             if (name := self._given.unread) and not environment.options.complete:
@@ -398,10 +428,21 @@ class EnvironmentCall(StepCall):
             if outcome is step_values.UNSAVED and not (saved.has_reply or saved.reply):
                 raise Untrusted("a call's outcome has a key, or pickle does not copy all of it")
         except Exception as error:  # noqa: BLE001  # user classes may raise anything
-            environment.stop_saving(self.run.journal.keys.mask_error(_described(error)))
-            return outcome
-        headers = (*outcome.headers, saved.as_header(), *[NEW_IDS] * self.has_drawn_ids)
-        return Reply(outcome.status, headers, outcome.body)
+            reason = self.run.journal.keys.mask_error(described(error))
+            environment.stop_saving(reason, can_repeat=self._can_repeat)
+            may_lack_state = True
+        else:
+            headers.append(saved.as_header())
+            may_lack_state = environment.has_shared and not saved.folder
+        if may_lack_state and self._can_repeat:
+            headers.append((REPEATABLE, self._id_seed))
+        return Reply(outcome.status, tuple(headers), outcome.body)
+
+    @property
+    def _can_repeat(self) -> bool:
+        """Whether the call has depended only on what a replay gives it again."""
+        is_outside = self.environment.attaches or self.has_effects or self._key
+        return not (is_outside or self.overlaps_own)
 
     async def _off_loop(self, work: Callable[[], Any]) -> Any:
         if inspect.iscoroutinefunction(self._bound):
@@ -413,7 +454,62 @@ class EnvironmentCall(StepCall):
         with self.environment.executing():
             return await run_work(functools.partial(Context().run, work))
 
+    # -- a saved call whose state is lacking -----------------------------------------------------
+
+    async def repeat_if_needed(self, saved: Reply | Failure, context: Context) -> None:
+        """Execute the method, unless the state in its saved outcome can be loaded."""
+        if self._lacks_state(saved):
+            self.run.repeating_calls += 1
+            try:
+                await self.run.loop.create_task(self._repeat(), context=context)
+            finally:
+                self.run.repeating_calls -= 1
+
+    def repeat_now_if_needed(self, saved: Reply | Failure, context: Context) -> None:
+        if self._lacks_state(saved):
+            context.run(self._without_waiting, self._repeat())
+
+    def _lacks_state(self, saved: Reply | Failure) -> bool:
+        assert isinstance(saved, Reply)
+        self._id_seed = dict(saved.headers)[REPEATABLE]
+        if (state := SavedState.of(saved)) is None:
+            return True
+        with self.environment.executing():
+            has_objects = self.environment.has_shared_objects_of
+            return not Context().run(has_objects, state, self._arguments.values)
+
+    async def _repeat(self) -> None:
+        self._is_replayed = True
+        STEP_CALL.set(self)
+        try:
+            await self.environment.revive(self._in_thread)
+        except Exception as error:  # noqa: BLE001  # the hooks are user code
+            self.environment.run_again(f"its state could not be loaded ({described(error)})")
+        await self._work()
+
+    def _skip_saved_state(self, saved: SavedState, outcome: Reply | Failure) -> None:
+        """Go on to the later saved states, which is right only if the call has ended as before."""
+        assert self.own is not None
+        own = step_values.outcome_of(self.own)
+        is_equal = (
+            isinstance(own, Reply) and isinstance(outcome, Reply) and own.body == outcome.body
+        )
+        if own is step_values.UNSAVED or not is_equal:
+            self.environment.run_again("its state does not load, and its call has another result")
+        try:
+            with self.environment.executing():
+                self.environment.skip(saved)
+        except ValueError:
+            self.environment.run_again("its state does not load, and cannot be pickled")
+
     # -- what the patches report -----------------------------------------------------------------
+
+    def draw_id(self, size: int) -> bytes | None:
+        """Return new random bytes that a repeat gets again, or None if the real ones will do."""
+        if self.environment.attaches or not self.is_executing or size <= 0:
+            return None
+        self._id_seed = self._id_seed or Context().run(os.urandom, 32).hex()
+        return hashlib.shake_256(f"{self._id_seed} {next(self._id_numbers)}".encode()).digest(size)
 
     def note_connection(self, what: str) -> None:
         self.note_effect(f"connects to {what}")
@@ -425,6 +521,7 @@ class EnvironmentCall(StepCall):
     def note_effect(self, what: str) -> None:
         """Note a process or a connection, where the object may have state that its pickle lacks."""
         environment = self.environment
+        self.has_effects = True
         if self.is_executing:
             self._require_key()
         if not environment.state.is_declared_complete:
@@ -437,7 +534,9 @@ class EnvironmentCall(StepCall):
 
     def note_recorded_call(self) -> None:
         """Note a call to a server of the job, which a replay that skips this one would lack."""
-        self.environment.stop_saving("it calls the job's model or tools")
+        self._why_unsaved = "it calls the job's model or tools"
+        if not (self.is_executing and self._can_repeat):
+            self.environment.stop_saving(self._why_unsaved)
         if (work := TOOL_WORK.get()) is not None:
             work.has_waited_for_run = True
 
@@ -447,8 +546,16 @@ class EnvironmentCall(StepCall):
         """Return or raise what the method has. For a saved call, restore its state first."""
         environment = self.environment
         ending = self.own or Context().run(self._restored, outcome)
+        saved = dict(outcome.headers) if isinstance(outcome, Reply) else {}
+        environment.has_drawn_ids |= NEW_IDS[0] in saved
+        if saved.pop(REPEATABLE, None) is not None:
+            if STATE_HEADER not in saved:
+                environment.is_plain = True
+                if environment.has_drawn_ids:
+                    self.run.note_ids_of_steps()
+            elif self._is_replayed and (state := SavedState.of(outcome)):
+                Context().run(self._skip_saved_state, state, outcome)
         if not self.overlaps_own:
-            saved = dict(outcome.headers) if isinstance(outcome, Reply) else {}
             past = f"{self._digest} {sorted(saved.items())}"
             environment.chain = hashlib.sha256(past.encode()).hexdigest()
         return ending.result()
@@ -465,14 +572,8 @@ class EnvironmentCall(StepCall):
                 restored = environment.restore(saved, self._arguments.values)
                 ending = restored or step_values.ending_of(outcome)
         except Exception as error:  # noqa: BLE001  # user classes may raise anything
-            what = f"A saved {environment.state.holder.kind} does not load, so its calls repeat"
-            Context().run(warn_once, what, f"{_described(error)}.")
-            environment.run_again(_described(error))
+            environment.warn_of_load(error)
+            environment.run_again(described(error))
         if ending is None:
             environment.run_again("a saved result no longer loads")
         return ending
-
-
-def _described(error: Exception) -> str:
-    """Describe an error for the journal, which must not get the text of a user's exception."""
-    return str(error) if isinstance(error, Untrusted) else type(error).__name__

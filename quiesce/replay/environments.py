@@ -43,8 +43,9 @@ log = logger("quiesce.gym.agent")
 STATE_HEADER = "x-quiesce-state"
 HOOK_TIMEOUT_S = 60.0
 ADVICE = (
-    "Name what holds no state in `leave_out`, or define __getstate__ and __setstate__ and pass "
-    'complete=True. For a session on a server, pass mode="attach".'
+    "Name what holds no state in `leave_out`, or define __getstate__ and __setstate__. If the "
+    "pickle then has all of the state, pass complete=True. For a session on a server, pass "
+    'mode="attach" instead, and add a method `attach`.'
 )
 # Calls a blocking function in the thread that the object belongs to.
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
@@ -148,8 +149,8 @@ class Environment:
         calls: How many calls the agent has begun.
         has_hooks: Whether the user's own hooks save all of it. They may call a service, so a load
             waits until the state is needed.
-        is_plain: Whether its calls are not recorded, and so run again in a replay as any code does.
-        is_unsaved: Whether a state is missing, so that a restore has to make all calls again.
+        is_plain: Whether its calls are no longer recorded, so that a replay runs them as any code.
+        is_unsaved: Whether a state is missing, so that no later one is saved.
     """
 
     def __init__(
@@ -170,6 +171,9 @@ class Environment:
         self.is_unsaved = False
         self.is_closed = False
         self.is_slow_to_export = False
+        self.has_drawn_ids = False
+        self.has_shared = False  # whether its last export names objects of other code
+        self._unloaded_states = 0
         self.origin = origin
         self._pickle = b""
         self._plain = b""  # It shows whether a call has changed the state.
@@ -192,6 +196,12 @@ class Environment:
     def is_executing(self) -> bool:
         """Whether one of its methods or hooks is running, whose own calls are part of it."""
         return bool(self._executing)
+
+    @functools.cached_property
+    def shared_arguments(self) -> dict[str, list[Any]]:
+        """The parts of its constructor's arguments that a load would separate from other code."""
+        arguments = self.origin.arguments
+        return sharing.shared_parts(self.target, arguments) if arguments else {}
 
     @property
     def _is_in_copied_job(self) -> bool:
@@ -226,9 +236,17 @@ class Environment:
             return False
         return True
 
-    def stop_saving(self, reason: str) -> None:
+    def stop_saving(self, reason: str, *, can_repeat: bool = False) -> None:
+        """Warn that a state is missing. A restore runs again, unless it can repeat the call."""
         self.is_unsaved = True
+        if self.run.over:  # Its calls are interrupted only because it has been stopped or replaced.
+            return
         what = f"uses a {self.state.holder.kind} whose state is not saved, because {reason}"
+        if can_repeat:
+            advise(
+                what, "From that call on it counts as undeclared, so a replay repeats its calls."
+            )
+            return
         self.run.note_unrecorded(STEP_FILES, what)
         advise(what, "After a crash its calls are repeated, with the saved replies of the model.")
 
@@ -277,6 +295,7 @@ class Environment:
         delta = binary_deltas.encode(export.data, self._pickle)
         self._pickle = export.data
         self._plain = export.plain
+        self.has_shared = export.has_shared
         left_out = self.state.holder.left_out() if self.attaches else {}
         first = self._first_left_out
         return SavedState(
@@ -293,6 +312,30 @@ class Environment:
         )
 
     # -- restoring -------------------------------------------------------------------------------
+
+    def has_shared_objects_of(self, saved: SavedState, arguments: Mapping[str, Any]) -> bool:
+        """Return whether the objects that a saved state names are as it needs them."""
+        try:
+            self.state.check_shared(
+                binary_deltas.decode(saved.delta or b"", self._pickle), arguments
+            )
+        except Exception as error:  # noqa: BLE001  # user classes may raise anything
+            # One call may only have to fill a cache, which a new process lacks.
+            self._unloaded_states += 1
+            if self._unloaded_states > 1:
+                self.warn_of_load(error)
+            return False
+        return True
+
+    def warn_of_load(self, error: Exception) -> None:
+        what = f"A saved {self.state.holder.kind} does not load, so its calls repeat"
+        Context().run(warn_once, what, f"{described(error)}.")
+
+    def skip(self, saved: SavedState) -> None:
+        """Pass over a saved state, because its call has been repeated."""
+        self.replayed_calls += 1
+        self._pickle = binary_deltas.decode(saved.delta or b"", self._pickle)
+        self._plain = self.state.holder.export()
 
     def restore(self, saved: SavedState, arguments: Mapping[str, Any]) -> Ending | None:
         """Take the state that a saved call has left, and return its ending if the state has it."""
@@ -446,6 +489,11 @@ class Environment:
         report = log.warning if was_attached else log.debug
         kind = self.state.holder.kind
         report("Could not close a session of %s (%s).", kind, type(error).__name__)
+
+
+def described(error: Exception) -> str:
+    """Describe an error for the journal, which must not get the text of a user's exception."""
+    return str(error) if isinstance(error, Untrusted) else type(error).__name__
 
 
 async def on_loop(work: Callable[[], Any]) -> Any:

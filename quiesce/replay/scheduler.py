@@ -53,6 +53,7 @@ from quiesce.storage.journal.unrecorded import (
     NEW_PATH,
     PROCESS,
     STEP_CONNECTION,
+    STEP_FILES,
     Unrecorded,
     UnrecordedKind,
     rerun_reason,
@@ -123,7 +124,9 @@ class Scheduler(RunState):
     has_own_connection = False  # whether it has opened one on the event loop
     woken_by: tuple[Subtasks, ...] = ()
     _is_frozen = False
+    _has_ids_of_steps = False
     calls_made = 0
+    repeating_calls = 0  # of checkpointed objects, which execute although they have an outcome
 
     def __init__(
         self,
@@ -211,8 +214,21 @@ class Scheduler(RunState):
         if not self.over and self.journal.note_unrecorded(action):
             with contextlib.suppress(RuntimeError):  # The loop has closed.
                 Context().run(self.loop.call_soon_threadsafe, self._on_active)
+            if self._has_ids_of_steps and side_effect([action]):
+                self.journal.note_unrecorded(Unrecorded(STEP_FILES, what))
+                if self.on_rerun is not None and self.has_skipped_step:
+                    self.run_again(action, with_steps=True)
             if self.on_rerun is not None and kind in (PROCESS, CONNECTION, NEW_PATH):
                 self._leave_lost_run(action)
+
+    def note_ids_of_steps(self) -> None:
+        """Note that plain code gets ids which stay the same unless the steps run again.
+
+        It may name anything outside the journal after them, and a restore must not find that.
+        """
+        self._has_ids_of_steps = True
+        if what := side_effect(self.journal.unrecorded):
+            self.note_unrecorded(STEP_FILES, what)
 
     def _leave_lost_run(self, action: Unrecorded) -> None:
         """Keep an action from reaching what the lost run has made since its last save."""
@@ -267,6 +283,8 @@ class Scheduler(RunState):
 
     @property
     def _has_outside_work(self) -> bool:
+        if self.repeating_calls:
+            return True
         if (self.has_own_connection and not self.clock.calls) or self.processes.are_alive:
             return True
         # Until a step ends, its time is that of a call.

@@ -52,6 +52,11 @@ class SeededGenerators:
         return format_of(self._journal.seed) is SeedFormat.SINGLE_STREAM
 
     @property
+    def saved_seeds(self) -> tuple[str, ...]:
+        """The seeding functions whose generators the journal restores after a skipped step."""
+        return () if self.is_single_stream else ("random.seed", "numpy.random.seed")
+
+    @property
     def is_in_child_process(self) -> bool:
         """Whether the caller is in a process that the run has forked."""
         return len(_FORKS) != self._forks

@@ -29,11 +29,18 @@ from quiesce.util.reply import Reply
 # These begin the names of the steps that are calls of checkpointed objects.
 PICKLED_OBJECT, ATTACHED_OBJECT = "checkpointed/", "attached/"
 NEW_IDS = "x-quiesce-new-ids", "yes"  # marks such a call that has drawn an id or a secret
+# Marks such a call that a replay may execute if it lacks the state. The value seeds the call's ids.
+REPEATABLE = "x-quiesce-repeatable"
 UNTRAINED_CALL = "episode.call"  # names the step that has the reply to an episode's untrained call
 
 
 def is_user_step(entry: Entry) -> bool:
     return entry.server == STEP and entry.route != UNTRAINED_CALL and not entry.unused
+
+
+def is_repeatable(entry: Entry) -> bool:
+    headers = entry.outcome.headers if isinstance(entry.outcome, Reply) else ()
+    return REPEATABLE in dict(headers) and not entry.abandoned
 
 
 def is_model_call(entry: Entry) -> bool:

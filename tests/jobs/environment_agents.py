@@ -201,6 +201,11 @@ class Remote:
         self.send("close")
 
 
+@quiesce.checkpointed("reset", "act", "read")
+class Unattached(Remote):
+    pass
+
+
 @quiesce.checkpointed("reset", "act", "read", mode="attach", close="close")
 class Attached(Remote):
     def attach(self):
@@ -368,6 +373,7 @@ KINDS = {
     "calls_model": CallsModel,
     "times_out": TimesOut,
     "undeclared": Undeclared,
+    "undeclared_mode": Unattached,
     "shares": Shares,
     "calls_back": CallsBack,
 }

@@ -55,13 +55,15 @@ async def report_lost_state(task, *, model):
 
 async def play(task, *, model, server):
     style = task["style"]
-    goal = generator.random() if style == "own generator" else 0
+    generators = {"own generator": generator, "generator in the agent": random.Random(0)}
+    goal = generators[style].random() if style in generators else 0
     name = random.randint(0, 10**9) if style == "session named by random" else uuid.uuid4().hex
     ITEMS.set(items := set())
     for turn in range(2):
         prompt = f"{style} {turn}"
-        if style == "time in step":
-            prompt += f" {step(time.time)()}"
+        if style.startswith("time in"):
+            read = step(time.time, repeatable=True) if style == "time in step" else time.time
+            prompt += f" {read()}"
         body = {"model": "m", "messages": [{"role": "user", "content": prompt}]}
         reply = (await client.post(f"{model}/chat/completions", json=body)).json()
         goal += int(reply["choices"][0]["message"]["content"])
@@ -78,10 +80,12 @@ async def play(task, *, model, server):
                 goal += await _post(f"{server}/noise")
             case "session":
                 goal += await step(_post)(f"{server}/{name}")
-            case "session named by random":
+            case "session named by random" | "session named by uuid":
                 goal += await _post(f"{server}/{name}")
             case "step applied twice":
                 goal += await step(_post, repeatable=True)(f"{server}/{name}")
             case "step with state":
                 await _add(turn)
+            case "step with result":
+                items |= step(set)([turn])
     return {"reward": goal + len(items), "pid": os.getpid()}

@@ -17,8 +17,8 @@ from tests.jobs.support import descendants, finish, python, wait_until_gone
 pytestmark = pytest.mark.xdist_group("checkpointed")
 
 IN_A_CALL = {"keyed", "without_key", "async_attached", "undeclared"}
-RUN_AGAIN = {"unpicklable", "without_key", "expired", "calls_model", "times_out"}
-RUN_AGAIN |= {"undeclared", "shares", "calls_back", "outage", "timed"}
+RUN_AGAIN = {"without_key", "expired", "times_out", "undeclared", "undeclared_mode", "outage"}
+REPLAYED = {"unpicklable", "calls_model", "shares", "calls_back", "timed"}
 
 
 @pytest.fixture(scope="module", params=[signal.SIGKILL, signal.SIGTERM], ids=["kill", "stop"])
@@ -66,9 +66,9 @@ def test_every_reward_is_right_unless_a_session_is_reused(played):
 
 
 def test_no_finished_call_or_reply_is_repeated(played):
-    exact = KINDS.keys() - RUN_AGAIN
+    exact = KINDS.keys() - RUN_AGAIN - REPLAYED
     assert {kind: played.calls[kind] for kind in exact} == dict.fromkeys(exact, TURNS), played.log
-    assert not played.repeated & exact
+    assert not played.repeated & (exact | REPLAYED)
 
 
 def test_a_session_that_cannot_follow_runs_again(played):
@@ -82,6 +82,16 @@ def test_state_that_cannot_be_pickled_is_announced_and_keeps_its_replies(played)
 
 def test_a_change_of_what_the_agent_holds_is_announced_before_any_crash(played):
     assert "a call changes a list in 'held'" in played.first_log
+
+
+def test_the_advice_to_attach_works(played):
+    [advice] = [line for line in played.first_log.splitlines() if "Unattached" in line]
+    assert 'pass mode="attach"' in advice
+    assert "Attached" not in played.first_log + played.log
+
+
+def test_a_run_that_is_replaced_does_not_warn_of_its_interrupted_call(played):
+    assert "was interrupted" not in played.log
 
 
 def test_nothing_leaks(played):
@@ -100,7 +110,8 @@ async def test_a_fork_gets_a_copy_of_an_object_but_never_its_parents_session(tmp
     with served(service.app) as url:
         job = quiesce.Job(tmp_path / "job", agent=agents.agent, model=model.url, on_error="return")
         async with job:
-            tasks = agents.tasks(model.url, url, ["async", "database", "attached"])
+            forked = ["async", "database", *sorted(REPLAYED)]
+            tasks = agents.tasks(model.url, url, [*forked, "attached"])
             *objects, [attached] = await job.play(1, tasks)
             for [parent] in objects:
                 [fork] = await job.fork(parent, 2, actions=["another action"])

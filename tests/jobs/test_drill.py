@@ -13,6 +13,13 @@ from tests.jobs.run_folder import PROGRAM, SHELL, Folder
 from tests.jobs.support import tasks_of
 from tests.sandboxes import needs_bubblewrap
 
+ADVICE = (
+    "Return changes from steps",
+    "create generators inside the agent",
+    "Name sessions with uuid4()",
+    "step(repeatable=True) saves its result",
+)
+
 
 @pytest.fixture
 def drill(tmp_path, model, tmp_path_factory):
@@ -82,6 +89,8 @@ def check_styles(tmp_path, model):
 
 def test_no_safe_agent_is_accused(check_styles, model):
     styles = ["random", "random tool", "time in step", "session", "clock", "uuid", "noisy server"]
+    # With "time in step" and "session", these follow the advice that the next test gets.
+    styles += ["step with result", "generator in the agent", "session named by uuid"]
     report = check_styles(*styles)
     assert [styles[index] for index in report.not_compared] == ["clock", "uuid", "noisy server"]
     assert model.calls.total() == 2 * len(styles)
@@ -95,7 +104,8 @@ def test_each_unsafe_agent_is_caught(check_styles):
         "step applied twice": "after SIGKILL inside a tool call or step",
     }
     with pytest.raises(AssertionError) as failure:
-        check_styles(*styles)
+        check_styles(*styles, "time in prompt")
+    assert [advice for advice in ADVICE if advice not in str(failure.value)] == []
     for index, when in enumerate(styles.values()):
         assert f"task {index} has another result {when}" in str(failure.value)
 

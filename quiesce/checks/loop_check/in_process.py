@@ -126,7 +126,12 @@ class ObservedTransport(JournalTransport):
         return await super().step(name, digest, recorded, inputs, extras)
 
     def step_now(
-        self, name: str, digest: str, work: Callable[[], Reply | Failure], inputs: str = ""
+        self,
+        name: str,
+        digest: str,
+        work: Callable[[], Reply | Failure],
+        inputs: str = "",
+        extras: UntimedWork | None = None,
     ) -> Reply | Failure:
         """Run or replay a blocking `@step`, adding it to `effects` only if it really runs."""
 
@@ -135,7 +140,7 @@ class ObservedTransport(JournalTransport):
             self.effects.append(TracedCall(f"{STEP} {name}", digest))
             return work()
 
-        return super().step_now(name, digest, recorded, inputs)
+        return super().step_now(name, digest, recorded, inputs, extras)
 
 
 class ObservedAgent(AgentServerCore):

@@ -62,8 +62,9 @@ _EXPECTED = "expected `async def loop(task, http)` or an AgentServer"
 _ARGUMENTS: Mapping[Kind, tuple[str, ...]] = {"loop": ("task", "http"), "local": ("task",)}
 Agent = Callable[..., Awaitable[Any]] | AgentServer | ProgramServer
 UNREPEATABLE_HINT = (
-    "No journal can repeat that, so it was stopped there. Move it into a step. If it calls a "
-    "server of the job at a new address, replay the AgentServer in place of its loop."
+    "No journal can repeat that, so it was stopped there. Move it into a step, and play new "
+    "rollouts, which record that. If it calls a server of the job at a new address, replay the "
+    "AgentServer in place of its loop."
 )
 RERUN_HINT = (
     "A restore runs such a rollout again, and keeps its replies while its requests are equal. "

@@ -34,7 +34,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.participants.histories.history import History
 from quiesce.replay.context import CURRENT
-from quiesce.servers.agent.calls import OutcomeOrError, OutgoingCalls
+from quiesce.servers.agent.calls import OutcomeOrError, OutgoingCalls, UntimedWork
 from quiesce.servers.agent.runs import LoopRun
 from quiesce.servers.agent.server import AgentServerCore, AgentSettings
 from quiesce.servers.agent.transport import JournalTransport
@@ -230,7 +230,12 @@ class ReplayTransport(JournalTransport):
             run.describe_call = None
 
     def step_now(
-        self, name: str, digest: str, _: Callable[[], Reply | Failure], inputs: str = ""
+        self,
+        name: str,
+        digest: str,
+        _: Callable[[], Reply | Failure],
+        inputs: str = "",
+        extras: UntimedWork | None = None,
     ) -> Reply | Failure:
         """Return a blocking `@step`'s recorded outcome, or stop the run if it has none."""
 
@@ -239,7 +244,7 @@ class ReplayTransport(JournalTransport):
             self._run.halt(GOES_ON)
             raise Stopped
 
-        return super().step_now(name, digest, no_work, inputs)
+        return super().step_now(name, digest, no_work, inputs, extras)
 
     def _unwind_if_over(self) -> None:
         """Raise `Stopped` into the loop's code if the run has stopped or ended."""

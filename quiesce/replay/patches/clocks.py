@@ -69,6 +69,7 @@ _NUMPY_FUNCTIONS: dict[str, Callable[..., Any]] = {
     "get_bit_generator": lambda own: own._bit_generator,
     "set_bit_generator": lambda own, bitgen: own.__init__(bitgen),
 }
+SEED_BYTES = 32
 MIN_ALPHABET = 16  # hexadecimal digits, which no dice and few card games have
 MAX_SEED_BITS = 64
 _real_time_ns = time.time_ns
@@ -401,8 +402,8 @@ def _global_function(library: Library, name: str, real: Any) -> Any:
             if generator is None:
                 own = sources or _sources_of_step()
                 if own is None or (sources is None and (not is_draw or _draws_name(name, args))):
-                    if is_draw:
-                        _note_new_id()
+                    if is_draw and (seed := _new_id(SEED_BYTES)) and library == "random":
+                        return getattr(random.Random(seed), name)(*args, **kwargs)
                     return real(*args, **kwargs)
                 generator = getattr(own, library)
             method = partial(special, generator) if special else getattr(generator, name)
@@ -433,9 +434,12 @@ def _seed_numpy(generator: Any, seed: Any) -> None:
         bits.state = type(bits)(seed).state
 
 
-def _note_new_id() -> None:
-    if (call := environment_call()) is not None:
-        call.has_drawn_ids = True
+def _new_id(size: int) -> bytes | None:
+    """Return the next bytes of a checkpointed method's ids, or None if it gets the real ones."""
+    if (call := environment_call()) is None:
+        return None
+    call.has_drawn_ids = True
+    return None if _sources_of_step() is None else call.draw_id(size)
 
 
 def _urandom(real: Any) -> Any:
@@ -444,8 +448,8 @@ def _urandom(real: Any) -> Any:
     def urandom(size: int, /) -> Any:
         sources = _entropy_sources()
         if sources is None:
-            _note_new_id()
-        return real(size) if sources is None else sources.urandom(size)
+            return _new_id(size) or real(size)
+        return sources.urandom(size)
 
     return urandom
 

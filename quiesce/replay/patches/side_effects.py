@@ -103,6 +103,8 @@ def _note(run: Any, kind: UnrecordedKind, what: str) -> None:
     if (call := environment_call()) is not None:  # It saves the run's temporary files.
         if kind == PROCESS and not is_housekeeping():
             call.note_effect(what)
+        elif kind != STEP_FILES and not is_housekeeping("tempfile", "weakref"):
+            call.has_effects = True
         return
     if is_in_step() and kind != STEP_FILES:
         return

@@ -219,6 +219,12 @@ class UntimedWork(Protocol):
     async def finish(self) -> Outcome:
         """Return the outcome to record."""
 
+    async def repeat_if_needed(self, saved: Outcome, context: Context) -> None:
+        """Call the function in its step's context, unless the saved outcome can stand for it."""
+
+    def repeat_now_if_needed(self, saved: Outcome, context: Context) -> None:
+        """Do the same for a function that blocks the event loop."""
+
 
 class OutgoingCalls(CallSender):
     """The model calls, tool calls and steps of one agent loop."""

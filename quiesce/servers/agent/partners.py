@@ -16,7 +16,7 @@ from quiesce.participants.gym.protocol import replays, wire
 from quiesce.replay.catch_up import SLACK_S
 from quiesce.replay.scheduler import Scheduler
 from quiesce.replay.thread_jobs import ThreadCancelled
-from quiesce.servers.agent.calls import OutgoingCalls
+from quiesce.servers.agent.calls import OutgoingCalls, UntimedWork
 from quiesce.servers.agent.runs import LoopRun
 from quiesce.servers.agent.transport import JournalTransport
 from quiesce.servers.hold.gate import GateView
@@ -199,9 +199,14 @@ class PartnerTransport(JournalTransport):
         """Do nothing, because this replay sends nothing."""
 
     def step_now(
-        self, name: str, digest: str, _: Callable[[], Reply | Failure], inputs: str = ""
+        self,
+        name: str,
+        digest: str,
+        _: Callable[[], Reply | Failure],
+        inputs: str = "",
+        extras: UntimedWork | None = None,
     ) -> Reply | Failure:
         def refuse() -> Reply | Failure:
             raise self._run.cancel(wire.NOT_RECORDED, f"its step {name!r} is new")
 
-        return super().step_now(name, digest, refuse, inputs)
+        return super().step_now(name, digest, refuse, inputs, extras)

@@ -52,7 +52,7 @@ from quiesce.servers.runs.service_router import ServiceRouter
 from quiesce.storage.journal.credentials import recorded_body, recorded_route
 from quiesce.storage.journal.deltas import Patch, Patcher, without_excerpts
 from quiesce.storage.journal.journal import STEP, Address, Entry, Failure, ReplayMismatch
-from quiesce.storage.journal.saved_calls import is_user_step
+from quiesce.storage.journal.saved_calls import is_repeatable, is_user_step
 from quiesce.storage.journal.unrecorded import STEP_FILES
 from quiesce.util.reply import Reply
 
@@ -537,26 +537,39 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """
         entry = self._issue_step(name, digest, inputs)
         context = context_of_step(self._run.scheduler.seeded, entry.number)
+        if extras is not None and entry.outcome is not None and is_repeatable(entry):
+            await extras.repeat_if_needed(self._revealed(entry, entry.outcome), context)
         begin = functools.partial(self.calls.begin_step, entry, work, context, extras)
         return await self._outcome_of(entry, begin)
 
     def step_now(
-        self, name: str, digest: str, work: Callable[[], Reply | Failure], inputs: str = ""
+        self,
+        name: str,
+        digest: str,
+        work: Callable[[], Reply | Failure],
+        inputs: str = "",
+        extras: UntimedWork | None = None,
     ) -> Reply | Failure:
         """Return a synchronous `@step` function's saved outcome, or call `work` and record it.
 
         This blocks the event loop. `digest` is the hash of the function's arguments.
         """
         entry = self._issue_step(name, digest, inputs)
-        clock = self._run.scheduler.clock
-        with clock.blocking_call():
+        scheduler = self._run.scheduler
+        with scheduler.clock.blocking_call():
             if entry.outcome is None:
                 outcome = self._call_blocking_step(entry, work)
             else:
                 outcome = self._revealed(entry, entry.outcome)
+                repeat_s = 0.0
+                if extras is not None and is_repeatable(entry):
+                    began_s = scheduler.catch_up.now_s()
+                    context = context_of_step(scheduler.seeded, entry.number)
+                    extras.repeat_now_if_needed(outcome, context)
+                    repeat_s = scheduler.catch_up.now_s() - began_s
                 if len(entry.times_ms) == 2:
                     took_s = (entry.times_ms[1] - entry.times_ms[0]) / 1e3
-                    self._run.scheduler.pass_blocking_call(took_s)
+                    scheduler.pass_blocking_call(max(0.0, took_s - repeat_s))
         return outcome
 
     def _call_blocking_step(

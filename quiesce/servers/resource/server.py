@@ -761,8 +761,8 @@ class ResourceServerCore(Part[ResourceSession]):
             log.warning(
                 "The tool %s %s, so a rebuilt session could apply its calls twice. Its rollouts "
                 "run again in new sessions, with their saved replies for equal requests. To "
-                "continue exactly, give it a codec, or pass forkable=True if it finds all its "
-                "state by the header %s.",
+                "continue exactly, give it a codec, or pass forkable=True if it draws no ids and "
+                "finds all its state by the header %s.",
                 self.name,
                 effect,
                 wire.ROLLOUT,

@@ -42,5 +42,9 @@ async def test_sessions_that_open_together_go_to_their_own_rollouts():
 async def test_a_key_that_could_be_anyones_fails_the_export():
     codec = SessionDict(sessions := {})
     await open_session(client_of(codec, sessions, lambda: str(len(sessions))), "a")
-    with pytest.raises(ValueError, match="not an id"):
+    with pytest.raises(ValueError, match=r"not an id.*keys of at least 8"):
         codec.export_session("a")
+
+    await open_session(client_of(codec, sessions, lambda: f"{len(sessions):08}"), "b")
+    SessionDict(restored := {}).import_session("b", codec.export_session("b"))
+    assert restored == {"00000001": ["00000001"]}

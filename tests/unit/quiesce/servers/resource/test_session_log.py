@@ -4,6 +4,7 @@ import asyncio
 import json
 
 import httpx
+import pytest
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
@@ -18,7 +19,7 @@ from quiesce.servers.resource.server import ResourceServerCore, ResourceSettings
 class Draws:
     """A logged tool whose responses do not show what it has drawn."""
 
-    def __init__(self, root, next_draw=0, **options):
+    def __init__(self, root, next_draw=0, reads=(), **options):
         self.drawn = {}
         self.next_draw = next_draw
         self.lines = []
@@ -28,6 +29,7 @@ class Draws:
             app=Starlette(routes=routes),
             root=root,
             token=None,
+            reads=reads,
             log=LogSink(self._write),
             **(options or {"codec": self}),
         )
@@ -109,6 +111,15 @@ async def test_a_call_without_a_rollout_returns_once_its_change_is_logged(tmp_pa
     assert None not in tool.lines
     await tool.http.get("/stream")
     assert None in tool.lines  # This line says that the session may lack a change.
+
+
+@pytest.mark.parametrize("advice", ["Pass that header on", "list the path in `reads`"])
+async def test_the_advice_on_such_a_call_works(tmp_path, monkeypatch, caplog, advice):
+    tool = Draws(tmp_path, reads=["/draw"] if "reads" in advice else [])
+    monkeypatch.setattr(tool.server._part, "export_all", asyncio.Event().wait)
+    assert (await (tool.http.post("/draw") if "reads" in advice else tool.call(0, 0))).is_success
+    assert None not in tool.lines
+    assert caplog.messages == []
 
 
 async def test_such_a_call_does_not_wait_for_a_codec_that_hangs(tmp_path, monkeypatch, caplog):
