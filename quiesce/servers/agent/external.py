@@ -32,7 +32,8 @@ from quiesce.storage.journal.unrecorded import EVENT, PROCESS, Unrecorded
 from quiesce.util.reply import Reply
 
 _WHAT = "plays an episode that has its own processes"
-ACTIONS = Unrecorded(PROCESS, _WHAT), Unrecorded(EVENT, _WHAT)
+EPISODE = Unrecorded(PROCESS, _WHAT)
+ACTIONS = EPISODE, Unrecorded(EVENT, _WHAT)
 # The event loop holds tasks weakly, and a cancelled episode still has to clean up.
 _TASKS: set[asyncio.Task[None]] = set()
 

@@ -21,6 +21,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import TIMEOUT, RunError
 from quiesce.replay.catch_up import SLACK_S
 from quiesce.replay.patches.side_effects import STEP_HAS_CONNECTED
+from quiesce.servers.agent.external import EPISODE
 from quiesce.servers.agent.partners import PartnerRun
 from quiesce.servers.agent.runs import LoopRun
 from quiesce.servers.runs import rollout_states
@@ -238,6 +239,8 @@ class MemoryWaits:
     def _is_waiting(self, run: LoopRun) -> bool:
         """Return whether only another run, or a timer, can make this one continue."""
         if run.work is None or run.work.done():
+            return False
+        if EPISODE in run.journal.unrecorded:  # It works outside the run, where nothing sees that.
             return False
         may_wait_in_step = _is_in_steps(run) and not STEP_HAS_CONNECTED.is_set()
         lacks_peer = self._lacks_member(run) or self._lacks_paused_run(run)
