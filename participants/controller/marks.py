@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Mapping
 
 from quiesce.participants.data_plane.plane import Row
+from quiesce.participants.gym.protocol.ends import RESULT_ENDS
 
 # What the model APIs call a reply that has reached its token limit.
 _LIMIT_REASONS = frozenset({"length", "max_tokens", "max_output_tokens"})
@@ -26,7 +27,7 @@ def _has_any(*columns: str) -> Callable[[Row], bool]:
 
 
 MARKS: Mapping[str, Callable[[Row], object]] = {
-    "failed": lambda row: row.get("end", "result") != "result",
+    "failed": lambda row: row.get("end", "result") not in RESULT_ENDS,
     "truncated": _is_truncated,
     "rolled_back": lambda row: any(row.get("rolled_back", ())),
     "restored": _has_any("restored_at", "recovered_at"),

@@ -31,6 +31,7 @@ from quiesce.participants.data_plane.packed import (
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane, Row
 from quiesce.participants.data_plane.row_index import LoggedRow
 from quiesce.participants.data_plane.tokens import TokenSpans
+from quiesce.participants.gym.protocol.ends import end_with
 from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS, RunReply, error_in
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.images import omitted_images, with_images
@@ -118,7 +119,7 @@ def end_columns(reply: RunReply, entry: LedgerEntry) -> dict[str, Any]:
     """Return the columns that say how a rollout ended, and how often it began (O2)."""
     error = error_in(reply)
     return {
-        "end": error.kind if error else "result",
+        "end": error.kind if error else end_with(reply.result),
         "error": error.message.encode(errors="replace").decode() if error else "",
         "attempts": 1 + entry.discarded + _lost_journal(reply, entry),
         "resampled": entry.resampled,

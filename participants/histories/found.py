@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from attrs import frozen
 
+from quiesce.participants.gym.protocol.ends import is_left_out
 from quiesce.util.json_values import finite, mapping
 
 if TYPE_CHECKING:  # every `quiesce` command imports this module
@@ -61,8 +62,9 @@ class StoredHistory:
 
     @property
     def reward(self) -> float | None:
-        """The result's `reward`, or None if that is missing or not a finite number."""
-        return finite(mapping(self.history.result).get("reward"))
+        """The result's `reward`, or None if that is missing, left out or not a finite number."""
+        result = mapping(self.history.result)
+        return None if is_left_out(result) else finite(result.get("reward"))
 
 
 def generated(*rows: Mapping[str, Any]) -> int | None:

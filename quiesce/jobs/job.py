@@ -72,7 +72,7 @@ from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.notices import report_restart, shorten_traceback
 from quiesce.jobs.reporting.step_log import DroppedGroups, StepLog
 from quiesce.jobs.reporting.step_metrics import Durations, group_metrics, timing_metrics
-from quiesce.jobs.results import FailedReward, Group, Rollout
+from quiesce.jobs.results import FailedReward, Group, Rollout, without_left_out
 from quiesce.jobs.tools import Tools
 from quiesce.jobs.workers.variables import DefaultClient, openai_url
 from quiesce.models.apis.api import Action
@@ -372,6 +372,9 @@ class Job:
         After a crash, call it with the same tasks. Finished rollouts are returned as they were, and
         the others continue from their last saved turn.
 
+        A group lacks the rollouts whose agent has returned `{"left_out": reason}`, and is empty if
+        all have.
+
         Args:
             step: `job.step + 1`. Steps count from 1, because step 0 is the model before training.
             tasks: Dicts, which may hold arrays, bytes, dates and images besides JSON values. A dict
@@ -412,7 +415,7 @@ class Job:
         finally:
             self._training.fire("played")
         await self._set_step(step, groups, dropped, began_s)
-        return groups
+        return without_left_out(groups)
 
     async def stream(
         self, groups_per_step: int, *, max_staleness: int = 1, keep: Keep | None = None
@@ -458,7 +461,7 @@ class Job:
                 return
             await self._set_step(step, groups, dropped, began_s, is_filtered=keep is not None)
             source.warn_if_blocked()
-            yield groups
+            yield without_left_out(groups)
 
     def skip_update(self, *, step: int | None = None) -> None:
         """Say that `job.step` has left the weights as they were, in place of `new_weights`.
@@ -777,8 +780,9 @@ class Job:
                 await self._note_step(self._step)
             await self._running.weights.note_step()
             self._step = step
-        durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
-        timing = timing_metrics(groups, step, durations_s, now_s() - began_s)
+        returned = without_left_out(groups)
+        durations_s = self._durations.take(returned, self._running.source.rl.ledger.get)
+        timing = timing_metrics(returned, step, durations_s, now_s() - began_s)
         figures = group_metrics(
             groups, self._settings.failed_reward.value, dropped, is_filtered=is_filtered
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from itertools import chain
 from typing import Any
@@ -17,7 +17,7 @@ from quiesce.participants.controller.ledger import MASKED
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.plane import Row
-from quiesce.participants.gym.protocol.ends import LOST
+from quiesce.participants.gym.protocol.ends import LEFT_OUT, LOST, RESULT_ENDS, is_left_out
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.storage.journal.values import (
     EncodedTask,
@@ -130,7 +130,7 @@ class Rollout:
     @property
     def error(self) -> str | None:
         """Why it has failed, or None if it has a result."""
-        return None if self.end == "result" else str(self.packed_row["error"])
+        return None if self.end in RESULT_ENDS else str(self.packed_row["error"])
 
     @property
     def attempts(self) -> int:
@@ -212,6 +212,14 @@ class Rollout:
 Group = list[Rollout]
 
 
+def without_left_out(groups: Iterable[Group]) -> list[Group]:
+    """Return the groups as a trainer gets them, without the rollouts that their agent left out.
+
+    A group that becomes empty stays, so that each group remains in the place of its task.
+    """
+    return [[rollout for rollout in group if rollout.end != LEFT_OUT] for group in groups]
+
+
 def as_played(given: Mapping[str, Any], sent: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the task that was sent, which is the trainer's own unless that was edited since."""
     with contextlib.suppress(BadValue):
@@ -233,7 +241,7 @@ def groups_of(
         if MASKED not in row and row.get("end") != LOST:
             rollout = Rollout.of(row, tasks[row["group"]], failed_reward)
             groups.setdefault(row["group"], []).append(rollout)
-    finished = [rollout for rollout in chain(*groups.values()) if rollout.error is None]
+    finished = [rollout for rollout in chain(*groups.values()) if rollout.end == "result"]
     if finished and not any(rollout.packed_row.get("turns", 1) for rollout in finished):
         log.warning(
             "The rollouts of a step have finished, but no model call was recorded, so there are "
@@ -260,5 +268,5 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
 
 
 def has_reward(result: object) -> bool:
-    """Return whether an agent's result is a mapping with the key "reward"."""
-    return isinstance(result, Mapping) and "reward" in result
+    """Return whether an agent's result is a mapping with a "reward" that is not left out."""
+    return isinstance(result, Mapping) and "reward" in result and not is_left_out(result)

@@ -26,7 +26,7 @@ from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.records import RowRecord, SavedRows, parse_content
 from quiesce.participants.gym.protocol import placement, wire
-from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
+from quiesce.participants.gym.protocol.ends import OUTAGES, RESULT_ENDS, Outage
 from quiesce.participants.gym.saved import agents
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.participants.gym.saved.chunked_records import join_increments, parse_increment
@@ -90,7 +90,7 @@ def _with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
     if history.result is None and history.error is None:
         cause = next((cause for cause in OUTAGES if cause == row.get(MASKED)), None)
         error = None if cause is None else str(Outage(cause, "its row is masked"))
-        if row.get("end") != "result" and "attempts" in row:
+        if row.get("end") not in RESULT_ENDS and "attempts" in row:
             error = error or str(row.get("error"))
         history = evolve(history, finished=True, result=_result(row), error=error)
     turns = turns if type(turns) is int else found.turns

@@ -37,7 +37,7 @@ from quiesce.jobs.reporting.scores import DAMAGED
 from quiesce.monitoring.restarts import read_restarts
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.ends import BAD_RESULT
+from quiesce.participants.gym.protocol.ends import BAD_RESULT, end_with
 from quiesce.participants.histories import archive
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.histories.rescoring import (
@@ -336,7 +336,7 @@ class Rescoring:
             row,
             status="failed" if failure else "ok",
             reward=reward,
-            end=failure.kind if failure else "result",
+            end=failure.kind if failure else end_with(reply.result),
             error=failure.message.encode(errors="replace").decode() if failure else "",
             turns=new.turns,
             agent_digest=self._code.digest,

@@ -10,7 +10,7 @@ import msgspec
 
 from quiesce.jobs.launching.user_code import is_same_code
 from quiesce.jobs.reporting.scores import OUTAGE_ENDS
-from quiesce.participants.gym.protocol.ends import TASK_ERROR
+from quiesce.participants.gym.protocol.ends import LEFT_OUT, TASK_ERROR
 from quiesce.storage.upgrade.records import end_of_result
 
 MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back", "server_error")
@@ -67,6 +67,8 @@ class RolloutResult(msgspec.Struct, kw_only=True):
 
     def verifier_field(self, name: str) -> Any:
         """Return a field of the result of a Harbor task's verifier, or None."""
+        if self.end == LEFT_OUT:
+            return None
         if '"verifier_' not in self.result or '"harbor_task"' not in self.task:
             return None
         result = json.loads(self.result)

@@ -15,7 +15,7 @@ from quiesce.jobs.playing.controllers import JobController
 from quiesce.jobs.playing.experiment import Experiment
 from quiesce.participants.controller.costs import capture_keys
 from quiesce.participants.gym.protocol import replays
-from quiesce.participants.gym.protocol.ends import AGENT_ERROR
+from quiesce.participants.gym.protocol.ends import AGENT_ERROR, RESULT_ENDS
 from quiesce.participants.histories.history import History
 from quiesce.run.collector import result_text
 from quiesce.run.results_file import RESULTS_FILE, RETRIED_FILE, read_tasks
@@ -119,7 +119,7 @@ async def check_results(experiment: Experiment, rl: JobController, *, retries: b
 
 def _sample(folder: Path, samples: int, *, retries: bool) -> list[list[RolloutResult]]:
     """Return the rows of some tasks, without those that say nothing about the agent's code."""
-    ends = ("result",) if retries else ("result", AGENT_ERROR)
+    ends = RESULT_ENDS if retries else (*RESULT_ENDS, AGENT_ERROR)
     usable = (
         [row for row in rows if row.end in ends] for rows in _tasks(folder / RESULTS_FILE, samples)
     )

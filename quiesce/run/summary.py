@@ -11,8 +11,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from quiesce.jobs.reporting.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
+from quiesce.jobs.reporting.scores import (
+    OUTAGE_ENDS,
+    UNCOUNTED_ENDS,
+    Samples,
+    TaskMean,
+    gives_rewards,
+    mean_of,
+)
 from quiesce.monitoring.restarts import RestartAccount, describe_redone, restart_lines
+from quiesce.participants.gym.protocol.ends import LEFT_OUT
 from quiesce.run.rollout_result import PROVENANCE, RolloutResult
 from quiesce.storage.disk.line_file import write_atomically
 from quiesce.util.logs import counted
@@ -69,7 +77,8 @@ class BatchSummary:
         count: How many samples the mean and pass@k cover.
         survivors: How many rollouts have a reward in the end.
         resampled: How many had failed, and were replaced by another attempt.
-        outages: How many rollouts are left out.
+        outages: How many rollouts have no sample.
+        left_out: How many rollouts their agent has left out.
     """
 
     def __init__(
@@ -87,6 +96,7 @@ class BatchSummary:
         self.survivors = 0
         self.resampled = 0
         self.outages = 0
+        self.left_out = 0
         self._replies = 0
         self._truncated_replies = 0
         self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
@@ -118,6 +128,7 @@ class BatchSummary:
             self.generated_tokens += result.generated_tokens
             self.resampled += bool(result.resampled)
             self.outages += result.end in OUTAGE_ENDS
+            self.left_out += result.end == LEFT_OUT
             self._replies += result.replies
             self._truncated_replies += result.truncated_replies
             for mark in result.all_marks():
@@ -239,6 +250,7 @@ class BatchSummary:
             "count": self.count,
             "resampled": self.resampled,
             "outages": self.outages,
+            "left_out": self.left_out,
             "failed_reward": self._failed_reward,
             "survivor_count": self.survivors,
             "survivor_mean": self.survivor_mean,
@@ -353,8 +365,9 @@ class BatchSummary:
             details["survivors"] = (
                 f"mean {self.survivor_mean:.4g} over tasks, of {self.survivors:,} with a reward"
             )
-        if self.outages:
-            details["left out"] = f"{counted(self.outages, 'rollout')} lost to outages or damage"
+        omitted = {"by the agent": self.left_out, "lost to outages or damage": self.outages}
+        if parts := [f"{counted(n, 'rollout')} {why}" for why, n in omitted.items() if n]:
+            details["left out"] = ", ".join(parts)
         if share := self.truncated_reply_share:
             details["truncated"] = f"{100 * share:.3g}% of the replies hit their token limit"
         shares = (item for item in self.marks.items() if item[0] not in _UNPRINTED_MARKS)
@@ -390,8 +403,8 @@ class BatchSummary:
 
 
 def _as_first_attempt(result: RolloutResult) -> RolloutResult:
-    """Return a retry without the failures before it, unless an outage has left it no sample."""
-    is_retry = result.resampled and result.end not in OUTAGE_ENDS
+    """Return a retry without the failures before it, unless it has no sample that counts."""
+    is_retry = result.resampled and result.end not in UNCOUNTED_ENDS
     return replace(result, resampled=0) if is_retry else result
 
 

@@ -218,6 +218,11 @@ def test_each_sequence_gets_the_reward_and_the_last_call_comes_last():
     ]
 
 
+def test_a_rollout_that_its_agent_leaves_out_gives_no_row():
+    left_out = rollout(([1], [8], 0), result={"left_out": "no answer key"}, end="left_out")
+    assert outputs_of(left_out, settings(), 0) == []
+
+
 def test_a_rollout_without_a_reward_is_left_to_verls_reward_function():
     [output] = outputs_of(rollout(([1], [8], 0), result={"sum": 3}), settings(), 0)
     assert (output["reward_score"], output["extra_fields"]["result"]) == (None, {"sum": 3})

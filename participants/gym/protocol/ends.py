@@ -35,6 +35,8 @@ BAD_RESULT: Final = "bad_result"  # What the agent returned cannot be stored.
 UNCAPTURED: Final = "uncaptured"  # Its tokens may lack a model call, or have another rollout's.
 LOST: Final = "lost"  # The trainer has given it up, because its servers kept failing.
 SETUP_ERROR: Final = "setup_error"  # No task can be played until a person repairs something.
+# The key with which a result asks not to be scored or trained on, and the `end` of its row.
+LEFT_OUT: Final = "left_out"
 SANDBOX: Final = "sandbox"
 TOOL_SERVER: Final = "tool_server"
 MODEL_SERVER: Final = "model_server"
@@ -43,6 +45,7 @@ OUTAGES: Mapping[Cause, str] = {
     TOOL_SERVER: "a tool server failed",
     MODEL_SERVER: "the model server failed",
 }
+RESULT_ENDS = ("result", LEFT_OUT)  # the ends of the rows whose agent has returned a result
 HEADER = "x-quiesce-outage"  # in a tool's reply; its value is a `Cause`
 CULPRIT = "x-quiesce-culprit"  # in place of a tool's reply; its value is TIMEOUT or CRASH
 SUSPECT = "x-quiesce-suspect"  # in a refusal: only this rollout executed when the tool died
@@ -90,6 +93,17 @@ class Outage(QuiesceError):
         check_choice("cause", cause, Cause)
         super().__init__(f"{OUTAGES[cause]}: {detail or 'no reason was given'}")
         self.cause, self.detail = cause, detail
+
+
+def is_left_out(result: object) -> bool:
+    """Return whether an agent's result has a reason, or True, under the key `left_out`."""
+    reason = result.get(LEFT_OUT) if isinstance(result, Mapping) else None
+    return reason is True or (isinstance(reason, str) and reason != "")
+
+
+def end_with(result: object) -> str:
+    """Return the `end` in the row of a rollout that has returned this result."""
+    return LEFT_OUT if is_left_out(result) else "result"
 
 
 def describe_timeout(timeout_s: float | None) -> str:

@@ -17,6 +17,7 @@ from quiesce.cli.report.folders import Folder, PlayedTask
 from quiesce.cli.report.leads import DifferingTask, error_groups
 from quiesce.jobs.reporting.scores import Samples, TaskMean, gives_rewards
 from quiesce.monitoring.restarts import restart_lines
+from quiesce.participants.gym.protocol.ends import LEFT_OUT
 from quiesce.query.locations import USAGE, Failed
 from quiesce.run.rollout_result import RolloutResult
 from quiesce.run.summary import BatchSummary
@@ -52,6 +53,7 @@ class Score:
     count: int
     resampled: int
     outages: int
+    left_out: int
     survivor_count: int
     survivor_mean: float | None
     mean_with_retries: float | None
@@ -83,6 +85,7 @@ class Score:
             count=summary.count,
             resampled=summary.resampled,
             outages=summary.outages,
+            left_out=summary.left_out,
             survivor_mean=summary.survivor_mean,
             mean_with_retries=summary.mean_with_retries,
             marks=summary.marks,
@@ -94,7 +97,7 @@ class Score:
 
 
 def is_unscored(result: RolloutResult) -> bool:
-    return result.reward is None and not result.failed
+    return result.reward is None and not result.failed and result.end != LEFT_OUT
 
 
 @frozen
@@ -105,7 +108,7 @@ class Difference:
 
     Attributes:
         higher: In how many pairs the second folder has the higher reward.
-        unscored: How many tasks both have, although one has only outages or gives no rewards.
+        unscored: How many tasks both have, although one has no sample or gives no rewards.
         unpaired: How many tasks of each folder the other one lacks.
     """
 

@@ -22,7 +22,7 @@ from quiesce.jobs.reporting.step_log import LoggedRollout, LoggedStep
 from quiesce.models.apis.content import value_of, without_base64
 from quiesce.monitoring.restarts import RestartAccount
 from quiesce.monitoring.status import STATUS, liveness, read_status
-from quiesce.participants.gym.protocol.ends import AGENT_ERROR
+from quiesce.participants.gym.protocol.ends import AGENT_ERROR, RESULT_ENDS, end_with
 from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.found import StoredHistory
 from quiesce.query import archive_files
@@ -345,7 +345,8 @@ class _Reader:
                 continue
             history = found.history
             reward = found.reward if history.error is None else None
-            logged = LoggedRollout(history.rollout_id, history.end, reward, found.turns or 0)
+            end = end_with(history.result) if history.end == "result" else history.end
+            logged = LoggedRollout(history.rollout_id, end, reward, found.turns or 0)
             # A run of an earlier start may be the same sample, which a restore has finished again.
             replaced = (
                 folder.load(one, brief=True)
@@ -388,7 +389,7 @@ class _Reader:
             task_index=0,
             sample=0,
             task="",
-            status="ok" if logged.end == "result" else "failed",
+            status="ok" if logged.end in RESULT_ENDS else "failed",
             reward=logged.reward,
             end=logged.end,
             error=self._folder.shortened(found.history.error or "") if found else "",

@@ -11,7 +11,7 @@ from itertools import pairwise
 from attrs import define, field, frozen
 
 from quiesce.cli.report.folders import PREVIEW_CHARS, Folder, PlayedTask, RolloutFigures
-from quiesce.jobs.reporting.scores import OUTAGE_ENDS
+from quiesce.jobs.reporting.scores import UNCOUNTED_ENDS
 
 LONG_PREFIX_CHARS = 50
 LEAD_CHARS = 20  # of a shared beginning that a label shows, at its start and at its end
@@ -44,7 +44,7 @@ class DifferingTask:
                 for rollout in task.rollouts
                 for attempt in (rollout, *rollout.replaced)
             ]
-            counted = [it for it in rollouts if it.result.end not in OUTAGE_ENDS] or rollouts
+            counted = [it for it in rollouts if it.result.end not in UNCOUNTED_ENDS] or rollouts
             choose = max if means[side] > means[1 - side] else min
             return choose([it for it in counted if it.run] or counted, key=reward)
 

@@ -131,7 +131,7 @@ function columnsOf(data, rows) {
       ...(canCompare ? [" · ", opener("compare", pair)] : []),
     ];
   };
-  const end = (row) => element("span", row.ending, row.end === "result" ? "dim" : "bad");
+  const end = (row) => element("span", row.ending, ["result", "left_out"].includes(row.end) ? "dim" : "bad");
   const task = (row) => [
     recorded(row.task.label),
     recorded([row.error, row.place].filter(Boolean).join(" · "), "bad"),
@@ -168,9 +168,10 @@ function filtersOf(data, rows) {
     filter("differs", "Task differs", (row) => row.task.pair !== null),
     filter("training", "Training", (row) => !row.task.isEvaluation),
     filter("evaluation", "Evaluations", (row) => row.task.isEvaluation),
-    filter("failed", "Failed", (row) => row.end !== "result" && row.end !== "unscored"),
+    filter("failed", "Failed", (row) => !["result", "unscored", "left_out"].includes(row.end)),
     filter("replaced", "Replaced by a retry", (row) => row.isReplaced),
     filter("unscored", "Unscored", (row) => row.end === "unscored"),
+    filter("left_out", "Left out", (row) => row.end === "left_out"),
     filter("restarted", "Went through a restart", (row) => row.kept !== null),
     ...[...marks].map((mark, n) => filter(`mark${n}`, `Marked ${mark}`, (row) => row.marks.includes(mark))),
     filter("conversation", "With a conversation", (row) => row.page !== null),

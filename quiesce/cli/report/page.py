@@ -40,6 +40,7 @@ NOT_RECORDED = tag("span", "not recorded", class_="dim")
 ENDS = {
     "result": "Finished with a reward",
     "unscored": "Finished without a reward",
+    "left_out": "Left out by the agent",
     "failed": "Failed",
     "resampled": "Failed, and started over",
     "agent_error": "The agent raised an error",
@@ -163,7 +164,10 @@ def _headline(report: ReportFigures) -> Markup:
         _score_card([_badge(report, side), name if report.difference else title], score)
         for side, (name, score) in enumerate(zip(report.names, report.scores, strict=True))
     ]
-    explanation = "± is one standard error over tasks. Every sample counts, except for outages."
+    explanation = (
+        "± is one standard error over tasks. Every sample counts, except for outages and those "
+        "that the agent has left out."
+    )
     if difference := report.difference:
         cards.append(_difference_card(difference))
         explanation = f"Mean rewards. {explanation} Tasks are paired by their contents."

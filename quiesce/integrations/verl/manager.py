@@ -286,7 +286,7 @@ class _Training:
                     self._job.in_thread.note_reward(reward)
         if is_training:
             await self._check_progress(self._in_flight[prompt["uid"]], group, written)
-        status = "finished" if all(written) else "failure"
+        status = "finished" if written and all(written) else "failure"
         await tq.async_kv_put(key=prompt["uid"], partition_id=partition, tag={"status": status})
         if is_training:
             self._counts.update(

@@ -10,6 +10,7 @@ from quiesce.integrations.verl.settings import Settings
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.results import Rollout, has_reward
 from quiesce.participants.controller.trajectory import Trajectory
+from quiesce.participants.gym.protocol.ends import LEFT_OUT
 from quiesce.util.json_values import finite
 from quiesce.util.logs import logger
 
@@ -34,6 +35,8 @@ def outputs_of(rollout: Rollout, settings: Settings, oldest_version: int) -> lis
     if rollout.end == "lost":
         return _left_out(rollout, f"it ended with {rollout.end} ({rollout.error})")
     result = json.loads(rollout.packed_row["result"])
+    if rollout.end == LEFT_OUT:
+        return _left_out(rollout, f"its agent has asked for that ({result[LEFT_OUT]})")
     reward = rollout.reward if rollout.error is not None or has_reward(result) else None
     # verl takes the last output for the end of the rollout.
     sequences = sorted(rollout.trajectories, key=lambda sequence: sequence.calls[-1])

@@ -43,7 +43,7 @@ Rescore = bool | Literal["rerun_tools"]
 OTHER_AGENT = "the agent has changed"  # the reason for which its rollouts start over
 # A rescoring may wait in memory for a rollout of another group, so it gets this much extra time.
 SPARE_S = 600.0
-_OWN_ENDS = "result", ends.AGENT_ERROR
+_OWN_ENDS = *ends.RESULT_ENDS, ends.AGENT_ERROR
 _RESULT_COLUMNS = "reward", "result", PICKLE, "end", "error", "agent_digest"
 
 

@@ -37,7 +37,7 @@ from quiesce.jobs.playing.controllers import (
     with_generation,
 )
 from quiesce.jobs.playing.row_check import RowCheck
-from quiesce.jobs.results import Group, Rollout, as_played
+from quiesce.jobs.results import Group, Rollout, as_played, without_left_out
 from quiesce.models.apis.api import Action
 from quiesce.models.sampling import Parameters
 from quiesce.participants.controller.cleanup import SEND_TIMEOUT_S
@@ -156,7 +156,7 @@ class SideRollouts:
     ) -> list[Group]:
         """Play `samples` rollouts of each task, and return a group for each task.
 
-        `record` gets the groups, even failed ones, while snapshots still save them.
+        `record` gets all rollouts, even failed and left-out ones, while snapshots still save them.
         """
         sent = [encode_task(task, f"task {n} cannot be sent") for n, task in enumerate(tasks)]
         members = [
@@ -175,6 +175,7 @@ class SideRollouts:
             ]
             if record:
                 await record(groups)
+        groups = without_left_out(groups)
         if raises:
             _raise_failures(groups, members[::samples])
         return groups
@@ -186,7 +187,7 @@ class SideRollouts:
         """Play or continue the training group with this name, which stays until `forget`.
 
         After a restore, it first waits until training has caught up with the weights that it has
-        used. Failed rollouts are returned, and so are lost ones, which the trainer must leave out.
+        used. Failed rollouts are returned. So are lost and left-out ones, which the trainer omits.
         """
         while self.waits_for_weights(name):
             await self._advanced.next_event().wait()
@@ -260,7 +261,7 @@ class SideRollouts:
         async with self._played(arguments, members, new_id, shared, raises=raises) as rows:
             if self._row_check:
                 self._rl.model_check.check_unambiguous(filter(None, rows))
-            group = self._group_of(rows, decode_task(point.task))
+            [group] = without_left_out([self._group_of(rows, decode_task(point.task))])
         if raises:
             _raise_failures([group], members[:1])
         return group

@@ -17,7 +17,7 @@ from typing import Any
 from attrs import evolve, field, frozen
 
 from quiesce.jobs.playing.controllers import JobController
-from quiesce.jobs.results import Group, groups_of
+from quiesce.jobs.results import Group, groups_of, without_left_out
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.packed import get_packed, put_packed
@@ -33,7 +33,9 @@ WAIT_S = 30.0  # how long a checkpoint waits for `keep`
 
 
 async def verdict_of(keep: Keep, group: Group) -> bool:
-    verdict = keep(group)
+    """Ask `keep` about a group. One whose rollouts are all left out is rejected without that."""
+    [group] = without_left_out([group])
+    verdict = bool(group) and keep(group)
     return bool(await verdict if inspect.isawaitable(verdict) else verdict)
 
 

@@ -8,10 +8,11 @@ from typing import Protocol
 
 from attrs import define, field
 
-from quiesce.participants.gym.protocol.ends import LOST, OUTAGES
+from quiesce.participants.gym.protocol.ends import LEFT_OUT, LOST, OUTAGES
 
 DAMAGED = "damaged"  # the `end` of a result that stands in for a lost line
 OUTAGE_ENDS = frozenset({LOST, DAMAGED, *OUTAGES})
+UNCOUNTED_ENDS = OUTAGE_ENDS | {LEFT_OUT}  # No score covers an attempt that has ended so.
 
 
 class EndedRollout(Protocol):
@@ -24,7 +25,7 @@ class EndedRollout(Protocol):
 
 @define
 class Samples:
-    """The first sampled attempt of each of some rollouts, apart from outages.
+    """The first sampled attempt of each of some rollouts, apart from outages and left-out ones.
 
     Only failures get further attempts. Counting those in place of the first would flatter the
     policy, and counting them beside it would give hard tasks more weight.
@@ -53,7 +54,7 @@ class Samples:
                 samples.scored.append(rollout.reward)
             elif rollout.end == "result":
                 samples.unscored += 1
-            elif rollout.end not in OUTAGE_ENDS:
+            elif rollout.end not in UNCOUNTED_ENDS:
                 samples.failures += 1
         return samples
 

@@ -16,8 +16,9 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.fsm.tables.rollout import OWN_FAILURES
 from quiesce.jobs.reporting.scores import Samples, gives_rewards, mean_of
 from quiesce.jobs.reporting.step_log import DroppedGroups, LoggedRollout
-from quiesce.jobs.results import Group
+from quiesce.jobs.results import Group, without_left_out
 from quiesce.participants.controller.marks import MARKS
+from quiesce.participants.gym.protocol.ends import LEFT_OUT
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.util.json_values import finite
 
@@ -83,10 +84,11 @@ def group_metrics(
     if is_filtered or dropped.rejected:
         unfiltered = _outcomes(logged + dropped.rejected, dropped.given_up, failed_reward)
         metrics |= {f"unfiltered/{name}": value for name, value in unfiltered.items()}
-    longest = [max(one.packed_row.get("prompt_lengths", ()), default=0) for one in chain(*groups)]
+    returned = list(chain(*without_left_out(groups)))
+    longest = [max(one.packed_row.get("prompt_lengths", ()), default=0) for one in returned]
     metrics |= _summary("longest_prompt_tokens", longest)
     results = defaultdict[str, list[float]](list)
-    for rollout in chain(*groups):
+    for rollout in returned:
         for name, number in _numbers(json.loads(rollout.packed_row["result"]), "result"):
             results[name].append(number)
     results.pop("result/reward", None)
@@ -99,9 +101,10 @@ def _outcomes(
     given_up: list[list[LoggedRollout]],
     failed_reward: float | None,
 ) -> dict[str, float]:
-    rollouts = list(chain(*groups))
-    sampled = list(chain(rollouts, *given_up))
+    rollouts = [rollout for rollout in chain(*groups) if rollout.end != LEFT_OUT]
+    sampled = list(chain(*groups, *given_up))
     metrics: dict[str, float] = {"groups": len(groups), "rollouts": len(rollouts)}
+    metrics[LEFT_OUT] = sum(rollout.end == LEFT_OUT for rollout in sampled)
     samples = Samples.of(sampled)
     if samples and gives_rewards(len(samples.survivors), samples.unscored):
         rewards = samples.rewards(failed_reward or 0.0)

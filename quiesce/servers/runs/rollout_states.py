@@ -11,7 +11,7 @@ from attrs import evolve
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.ends import BAD_RESULT, RunError
+from quiesce.participants.gym.protocol.ends import BAD_RESULT, RunError, is_left_out
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.replay.work_time import WorkClock
 from quiesce.storage.journal.journal import Journal, Record, other_models
@@ -20,6 +20,7 @@ from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.unrecorded import side_effect
 from quiesce.storage.journal.values import encode_result, task_digest
 from quiesce.storage.upgrade.replays import task_as_begun
+from quiesce.util.json_values import finite
 from quiesce.util.jsontext import digest_of
 
 # The places where a call in flight can be. A call that waits at the gate counts as parked (H5).
@@ -187,6 +188,8 @@ RolloutState = ServerRun | SavedRun | RetainedResult
 def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wire.RunReply:
     """Build the response to /run. A result whose reward is not finite is reported as an error."""
     try:
+        if is_left_out(result) and finite(result.get("reward")) is None:
+            result = {name: value for name, value in result.items() if name != "reward"}
         plain, pickled = encode_result(result, wire.UNSENDABLE)
     except Exception as problem:  # noqa: BLE001  # A thread of the agent may still be changing it.
         plain, pickled = None, ""

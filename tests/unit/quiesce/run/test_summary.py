@@ -46,7 +46,7 @@ def test_a_repaired_run_shows_both_scores_and_their_difference():
     assert facts["pass_at_k_with_retries"][1] == pytest.approx(0.5)
 
 
-@pytest.mark.parametrize("other", [FAILED, FAILED | {"end": "lost"}, {}])
+@pytest.mark.parametrize("other", [FAILED, FAILED | {"end": "lost"}, {"end": "left_out"}, {}])
 def test_both_means_cover_the_same_samples_if_a_retry_has_no_reward(other):
     summary = summary_of([REPAIRED, other | {"resampled": 1}], [1, FAILED], failed_reward=-1)
     assert (summary.mean_reward, summary.mean_with_retries) == (-0.5, 0)
