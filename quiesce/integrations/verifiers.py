@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import copy
 import functools
+import importlib.metadata
 import json
+import re
 import secrets
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from attrs import define, field
@@ -31,10 +33,18 @@ log = logger("quiesce.job")
 
 # The job adds the model's key, so no header with a credential reaches the journal.
 _FORWARDED_HEADERS = ("content-type", "anthropic-version", "anthropic-beta", "openai-beta")
-_INFRASTRUCTURE_ERRORS = ("SandboxError", "InterceptionError", "TunnelError", "ToolsetError")
+_INFRASTRUCTURE_ERRORS = (
+    "SandboxError",
+    "InterceptionError",
+    "RelayError",
+    "TunnelError",
+    "ToolsetError",
+)
 # verifiers accepts a trace that stopped so, although its reward is missing or incomplete.
 _INFRASTRUCTURE_TIMEOUTS = ("setup_timeout", "finalize_timeout", "scoring_timeout")
 UNSEEN_TURN = "the episode stopped waiting for a model reply that had already become a turn"
+ABANDONED_TURNS = "the verifiers library discarded an attempt that had already called the model"
+_INSTALL = "pip install 'verifiers==0.5.*' 'renderers==0.4.*'"
 MAX_PAUSED_SHARE = 0.05  # of an episode's time; beyond it, a timeout is not the agent's fault
 
 
@@ -42,7 +52,8 @@ class VerifiersAgent:
     """An agent that plays an unmodified `verifiers.v1` environment, one episode for each rollout.
 
     After a crash, an episode runs again from its start and gets the saved model replies. If it then
-    sends a different request, it continues live from there.
+    sends a different request, it continues live from there. If the environment drops a trainable
+    trace, the rollout is left out of scores and training.
 
     Args:
         env: The environment's configuration, as in the `[env]` table of `vf-eval`, or just the id
@@ -51,7 +62,7 @@ class VerifiersAgent:
         sampling: Sampling parameters, such as `temperature` and `max_tokens`.
 
     Raises:
-        ValueError: verifiers 0.4 is not installed, or cannot load this environment.
+        ValueError: verifiers 0.5 cannot be imported, or cannot load this environment.
     """
 
     def __init__(
@@ -62,13 +73,10 @@ class VerifiersAgent:
         sampling: Mapping[str, Any] | None = None,
     ) -> None:
         try:
-            # This also refuses 0.5, whose dropped traces would be scored and trained on.
-            from verifiers.v1.types import SamplingConfig
+            from verifiers.v1.configs.sampling import SamplingConfig
             from verifiers.v1.utils.loaders import load_environment, resolve_env_config
         except ImportError as error:
-            raise ValueError(
-                f"VerifiersAgent needs verifiers 0.4 ({error}). Run: pip install 'verifiers==0.4.*'"
-            ) from error
+            raise ValueError(_describe_import_error(error)) from error
         self._config = {"taskset": {"id": env}} if isinstance(env, str) else dict(env)
         self._model, self._sampling = model, SamplingConfig(**(sampling or {}))
         try:
@@ -134,16 +142,24 @@ class VerifiersAgent:
         for trace in played.traces:
             if trace.stop_condition in _INFRASTRUCTURE_TIMEOUTS:
                 raise ends.Outage(ends.SANDBOX, f"a trace stopped at {trace.stop_condition}")
+        scored = player.scored(played.traces)
+        # The rollout has the turns of all these traces, so it cannot leave out only one of them.
+        if dropped := [trace for trace in scored if trace.is_dropped]:
+            reason = dropped[0].dropped or "the environment has dropped its trace"
+            return {ends.LEFT_OUT: reason, "traces": _scores_of(played)}
+        # This precedes the errors, because a failed rollout is trained on too.
+        if player.has_abandoned_turns():
+            raise ends.Outage(ends.SANDBOX, ABANDONED_TURNS)
         if not self._env.complete(played):
             raise _error_of(played)
         if player.trained - {trace.id for trace in played.traces}:
-            raise ends.Outage(
-                ends.SANDBOX,
-                "the verifiers library discarded an attempt that had already called the model",
-            )
+            raise ends.Outage(ends.SANDBOX, ABANDONED_TURNS)
         if any(t.is_timeout and player.turns[t.id] > t.num_turns for t in played.traces):
             raise ends.Outage(ends.SANDBOX, UNSEEN_TURN)  # the reply was on its way to verifiers
-        return _result_of(played, player.trained)
+        if len(scored) == 1:
+            return {"reward": scored[0].reward, "traces": _scores_of(played)}
+        _warn_of_several_traces()
+        return {"traces": _scores_of(played)}
 
     def _build_task(self, task: Mapping[str, Any]) -> Any:
         """Rebuild a task from its data, as verifiers' own environment server does."""
@@ -162,6 +178,20 @@ class VerifiersAgent:
             if value != getattr(rebuilt, name, None) == getattr(again, name, None):
                 return str(name)
         return None
+
+
+def _describe_import_error(error: ImportError) -> str:
+    """Say whether verifiers is missing or too old, or else what it has failed to import."""
+    try:
+        version = importlib.metadata.version("verifiers")
+    except importlib.metadata.PackageNotFoundError:
+        return f"VerifiersAgent needs verifiers, which is not installed. Run: {_INSTALL}"
+    if re.match(r"0\.[0-4]\.", version):
+        return f"VerifiersAgent needs verifiers 0.5, but {version} is installed. Run: {_INSTALL}"
+    return (
+        f"verifiers {version} is installed, but importing it raised {type(error).__name__}: "
+        f"{error}. To get the tested versions, run: {_INSTALL}"
+    )
 
 
 async def _first_model(episode: ExternalEpisode) -> str:
@@ -197,19 +227,14 @@ def _error_of(played: Any) -> Exception:
     return RuntimeError(text or "The environment did not accept the episode as complete.")
 
 
-def _result_of(played: Any, trained: set[str]) -> dict[str, Any]:
-    """Return an episode's scores. `trained` has the ids of the traces that took turns."""
-    traces = [
+def _scores_of(played: Any) -> list[dict[str, Any]]:
+    """Return the rewards, metrics and stop condition of each of an episode's traces."""
+    return [
         {"agent": trace.agent.name, "reward": trace.reward}
         # This turns a metric that is NaN into None.
         | json.loads(trace.model_dump_json(include={"rewards", "metrics", "stop_condition"}))
         for trace in played.traces
     ]
-    scored = [trace for trace in played.traces if trace.id in trained] or played.traces
-    if len(scored) == 1:
-        return {"reward": scored[0].reward, "traces": traces}
-    _warn_of_several_traces()
-    return {"traces": traces}
 
 
 @functools.cache
@@ -229,11 +254,32 @@ class _Player:
     traces: list[Any] = field(factory=list)
     trained: set[str] = field(factory=set)
     turns: Counter[str] = field(factory=Counter)  # by trace id
+    _has_abandoned: bool = False
+
+    def scored(self, traces: Sequence[Any]) -> list[Any]:
+        """Return those of these traces that have taken turns, or all if the episode has none."""
+        return [trace for trace in traces if not self.trained or trace.id in self.trained]
+
+    def has_abandoned_turns(self) -> bool:
+        """Return whether a retry or a rewind has taken turns out of a trace.
+
+        All attempts of an agent have the same id, so only the number of turns shows that.
+        """
+        newest = {trace.id: trace for trace in self.traces}
+        self._has_abandoned |= any(
+            (trace.attempt > 1 or trace.generation) and self.turns[trace.id] > trace.num_turns
+            for trace in newest.values()
+        )
+        return self._has_abandoned
 
     async def respond(self, request: Request, route: str) -> Response:
         trace_id = request.headers.get("x-session-id", "")
         is_turn = any(trace.id == trace_id and trace.agent.trainable for trace in self.traces)
         headers = {name: text for name in _FORWARDED_HEADERS if (text := request.headers.get(name))}
+        if is_turn and self.has_abandoned_turns():
+            # The rollout will start over. Further turns would be wasted, and could reach a limit of
+            # the job, which would give the abandoned ones the reward of a failure.
+            return Response(f"The episode has to start over, because {ABANDONED_TURNS}.", 400)
         if is_turn:
             self.trained.add(trace_id)
             headers["x-session-id"] = trace_id  # routers keep a trace on one replica by it

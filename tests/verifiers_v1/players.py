@@ -10,6 +10,7 @@ bash = VerifiersAgent({**TASKSET, "agent": LOCAL})
 with_user = VerifiersAgent(
     {**TASKSET, "id": "user-sim", "assistant": CHAT, "user": {**CHAT, "max_turns": 2}}
 )
+picky = VerifiersAgent({"taskset": {"id": "picky-env"}, "agent": CHAT})
 best_of_two = VerifiersAgent(
     {**TASKSET, "id": "best-of-n", "n": 2, "max_concurrent_agents": 2, "agent": CHAT}
 )

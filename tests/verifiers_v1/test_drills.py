@@ -1,9 +1,9 @@
 """Unmodified environments of verifiers.v1, with its harnesses and tool servers as processes."""
 
 import asyncio
+import importlib.metadata
 import json
 import pickle
-import re
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,7 +13,9 @@ import pytest
 import quiesce
 from quiesce.gym import Outage
 from quiesce.integrations.verifiers import _first_model
+from quiesce.models.apis.scripted import response_to
 from quiesce.testing import ToolCall, check_loop
+from quiesce.util.reply import Reply
 from tests.environments.drill import EXAMPLES, drill
 
 pytestmark = [
@@ -61,6 +63,16 @@ def an_episode_with_two_trainable_traces_has_no_single_reward(tmp_path):
     assert [trace["reward"] for trace in result["traces"]] == [1, 1]
 
 
+def quiesce_run_leaves_a_dropped_trace_out(tmp_path):
+    tasks = [{"prompt": "Say yes.", "drops": drops} for drops in (False, True)]
+    run = {"kind": "run", "agent": "players:picky", "path": NOTES["path"], "tasks": tasks}
+    kept, dropped = drill(tmp_path, ["Yes."], kills=[], **run)
+    assert (kept["reward"], dropped["left_out"]) == (0.5, "no answer key")
+    assert "reward" not in dropped
+    summary = json.loads((tmp_path / "killed/run/summary.json").read_text())
+    assert [summary[name] for name in ("mean_reward", "count", "left_out")] == [0.5, 1, 1]
+
+
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "case",
@@ -69,6 +81,7 @@ def an_episode_with_two_trainable_traces_has_no_single_reward(tmp_path):
         quiesce_run_rebuilds_the_files_of_the_bash_harness,
         a_simulated_user_is_recorded_but_takes_no_turns,
         an_episode_with_two_trainable_traces_has_no_single_reward,
+        quiesce_run_leaves_a_dropped_trace_out,
     ],
 )
 def test_drill(case, tmp_path):
@@ -104,17 +117,91 @@ def test_only_the_agents_own_timeout_gives_a_reward(stage, monkeypatch):
             asyncio.run(play)
 
 
-def test_a_tool_server_that_cannot_start_is_an_outage(monkeypatch):
-    from verifiers.v1 import ToolsetError
+class Episode:
+    """Stands in for a rollout, and counts its model calls."""
+
+    calls = 0
+
+    def clocks_s(self):
+        return 0, 0
+
+    async def call_model(self, request):
+        self.calls += 1
+        reply = response_to("/v1/chat/completions", json.loads(request.body), "Yes.", self.calls)
+        return Reply(200, tuple(reply.headers.items()), reply.content)
+
+
+@pytest.fixture
+def play_picky(monkeypatch):
+    monkeypatch.syspath_prepend(NOTES["path"])
+
+    def play(episode, retries=0, env=(), **task):
+        chat = {"runtime": {"type": "subprocess"}, "harness": {"id": "null"}}
+        chat["retries"] = {"max_retries": retries}
+        config = {"taskset": {"id": "picky-env"}, "agent": chat, **dict(env)}
+        agent = quiesce.VerifiersAgent(config, model="m")
+        return asyncio.run(agent._play({"prompt": "Say yes.", **task}, episode))
+
+    return play
+
+
+def test_a_dropped_trace_is_left_out_even_if_it_has_failed(play_picky):
+    assert play_picky(Episode(), drops=True, fails_in="reward")["left_out"] == "no answer key"
+
+
+def test_one_dropped_trace_of_several_leaves_their_rollout_out(play_picky, monkeypatch):
+    async def drop_one(_self, _task, episode):
+        episode.traces[1].drop("")
+
+    monkeypatch.setattr("verifiers.v1.envs.best_of_n.env.BestOfNEnv.finalize", drop_one)
+    result = play_picky(Episode(), env={"id": "best-of-n", "n": 2})
+    assert result["left_out"] == "the environment has dropped its trace"
+
+
+def test_a_retry_after_a_turn_is_an_outage_and_takes_no_further_turn(play_picky):
+    episode = Episode()
+    with pytest.raises(Outage, match="discarded an attempt"):
+        play_picky(episode, retries=1, fails_in="reward")
+    assert episode.calls == 1
+
+
+def test_a_retry_before_the_first_turn_keeps_its_reward(play_picky):
+    assert play_picky(Episode(), retries=1, fails_in="setup")["reward"] == 0.5
+
+
+@pytest.mark.parametrize("keeps_turn", [False, True])
+def test_a_rewound_trace_has_a_reward_only_if_it_has_kept_its_turns(
+    keeps_turn, play_picky, monkeypatch
+):
+    from verifiers.v1.trace import Checkpoint
+
+    # Only hosted VMs take checkpoints, so the task makes one, and rewinds its trace to it.
+    async def rewind(_self, trace):
+        node = len(trace.nodes) - 1 if keeps_turn else None
+        trace.checkpoints.append(Checkpoint(id="saved", snapshots={}, node=node))
+        trace.rewind(trace.checkpoints[0])
+        trace.checkpoints.clear()
+
+    monkeypatch.setattr("picky_env.PickyTask.finalize", rewind)
+    if keeps_turn:
+        assert play_picky(Episode())["reward"] == 0.5
+    else:
+        with pytest.raises(Outage, match="discarded an attempt"):
+            play_picky(Episode())
+
+
+@pytest.mark.parametrize("error", ["ToolsetError", "RelayError"])
+def test_a_server_that_cannot_start_is_an_outage(error, monkeypatch):
+    import verifiers.v1 as vf
 
     def fail(*_, **__):
-        raise ToolsetError("The server did not report its port.")
+        raise getattr(vf, error)("The server did not report its port.")
 
     monkeypatch.syspath_prepend(NOTES["path"])
     chat = {"runtime": {"type": "subprocess"}, "harness": {"id": "null"}}
     agent = quiesce.VerifiersAgent({"taskset": {"id": "notebook-env"}, "agent": chat}, model="m")
     monkeypatch.setattr("verifiers.v1.rollout.serve_tools", fail)
-    with pytest.raises(Outage, match="ToolsetError"):
+    with pytest.raises(Outage, match=error):
         asyncio.run(agent._play(NOTES["tasks"][0], SimpleNamespace(clocks_s=lambda: (0, 0))))
 
 
@@ -168,12 +255,27 @@ def test_a_wrong_configuration_is_named(env, monkeypatch):
         quiesce.VerifiersAgent(env)
 
 
-def test_another_release_is_refused_with_the_tested_requirement(monkeypatch):
-    monkeypatch.delattr("verifiers.v1.types.SamplingConfig")  # as in verifiers 0.5
-    required = (EXAMPLES / "verifiers/requirements.txt").read_text().splitlines()
-    [tested] = [line for line in required if line.startswith("verifiers")]
-    with pytest.raises(ValueError, match=re.escape(f"pip install '{tested}'")):
+@pytest.mark.parametrize(
+    ("version", "cause"),
+    [
+        (None, "not installed"),
+        ("0.4.0", "0.4.0 is installed"),
+        ("0.5.2", "ImportError: cannot import name 'load_environment'"),
+    ],
+)
+def test_a_failed_import_gives_its_cause_and_the_tested_requirements(version, cause, monkeypatch):
+    def installed(name):
+        if version is None:
+            raise importlib.metadata.PackageNotFoundError(name)
+        return version
+
+    monkeypatch.delattr("verifiers.v1.utils.loaders.load_environment")
+    monkeypatch.setattr(importlib.metadata, "version", installed)
+    with pytest.raises(ValueError, match=cause) as raised:
         quiesce.VerifiersAgent("piggy-bank")
+    lines = (EXAMPLES / "verifiers/requirements.txt").read_text().splitlines()
+    tested = " ".join(repr(line.split()[0]) for line in lines if not line.startswith("#"))
+    assert str(raised.value).endswith(f"pip install {tested}")
 
 
 def test_check_loop_takes_a_verifiers_agent(monkeypatch):
