@@ -229,6 +229,7 @@ class EnvironmentCall(StepCall):
         self._took_s = 0.0
         self._id_seed = ""
         self._id_numbers = itertools.count()
+        self._is_first = not environment.calls
         environment.calls += 1
         self.overlaps_own = self.overlaps_any = False
         for other in list(run.environments.open_calls):
@@ -442,7 +443,9 @@ class EnvironmentCall(StepCall):
     def _can_repeat(self) -> bool:
         """Whether the call has depended only on what a replay gives it again."""
         is_outside = self.environment.attaches or self.has_effects or self._key
-        return not (is_outside or self.overlaps_own)
+        # A load by the user's hooks copies what the object shares with the agent.
+        follows_hooks = self.environment.has_hooks and not self._is_first
+        return not (is_outside or follows_hooks or self.overlaps_own)
 
     async def _off_loop(self, work: Callable[[], Any]) -> Any:
         if inspect.iscoroutinefunction(self._bound):
