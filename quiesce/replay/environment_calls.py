@@ -554,8 +554,8 @@ class EnvironmentCall(StepCall):
         if saved.pop(REPEATABLE, None) is not None:
             if STATE_HEADER not in saved:
                 environment.is_plain = True
-                if environment.has_drawn_ids:
-                    self.run.note_ids_of_steps()
+                if environment.has_drawn_ids or environment.has_effects:
+                    self.run.note_reliance_on_steps()
             elif self._is_replayed and (state := SavedState.of(outcome)):
                 Context().run(self._skip_saved_state, state, outcome)
         if not self.overlaps_own:

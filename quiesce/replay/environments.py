@@ -65,6 +65,7 @@ class SavedState(msgspec.Struct, frozen=True, omit_defaults=True):
         folder: The run's temporary folder, if the state has files in it or names it.
         files: The changes of those files, which `FileHistory` encodes.
         trees: The entries of that folder that are restored whole.
+        has_effects: As in `EnvironmentCall`. A state that was saved without this field may have.
     """
 
     delta: bytes | None = None
@@ -78,6 +79,7 @@ class SavedState(msgspec.Struct, frozen=True, omit_defaults=True):
     files: Sequence[Any] = ()
     trees: Sequence[str] = ()
     has_read_clock: bool = False
+    has_effects: bool = True
 
     def as_header(self) -> tuple[str, str]:
         return STATE_HEADER, base64.b64encode(msgspec.msgpack.encode(self)).decode()
@@ -172,6 +174,7 @@ class Environment:
         self.is_closed = False
         self.is_slow_to_export = False
         self.has_drawn_ids = False
+        self.has_effects = False  # whether one of its saved calls has
         self.has_shared = False  # whether its last export names objects of other code
         self._unloaded_states = 0
         self.origin = origin
@@ -262,6 +265,7 @@ class Environment:
         self, call: Any, ending: Ending, arguments: Mapping[str, Any], files_before: Stamps
     ) -> SavedState:
         """Return what a call has left. Any exception means that this cannot be saved."""
+        self.has_effects |= call.has_effects
         in_reply = references.mutable_ids(ending.value)
         if self.has_hooks and not in_reply.isdisjoint(map(id, self.state.holder.parts().values())):
             raise Untrusted("a method returns one of its attributes, which a load would replace")
@@ -288,7 +292,11 @@ class Environment:
         if call.overlaps_own:
             if export.plain != self._plain or export.has_reply or reply is not None:
                 raise Untrusted("a call changes it while another one is running")
-            return SavedState(is_closed=self.is_closed, has_read_clock=call.has_read_clock)
+            return SavedState(
+                is_closed=self.is_closed,
+                has_read_clock=call.has_read_clock,
+                has_effects=call.has_effects,
+            )
         changes, trees = self._files.changes(found, changed, files.path, export.data, keys)
         # A call after `close` has opened no new session unless it has changed the state.
         self.is_closed |= call.was_closed and export.plain == self._plain
@@ -309,6 +317,7 @@ class Environment:
             files=changes,
             trees=trees,
             has_read_clock=call.has_read_clock,
+            has_effects=call.has_effects,
         )
 
     # -- restoring -------------------------------------------------------------------------------
@@ -341,6 +350,7 @@ class Environment:
         """Take the state that a saved call has left, and return its ending if the state has it."""
         self.replayed_calls += 1
         self.is_closed = saved.is_closed
+        self.has_effects |= saved.has_effects
         self.run.unconfirmed_sessions.discard(self.name)
         if self.attaches and not self.is_closed:
             self.run.unconfirmed_sessions.add(self.name)

@@ -124,7 +124,7 @@ class Scheduler(RunState):
     has_own_connection = False  # whether it has opened one on the event loop
     woken_by: tuple[Subtasks, ...] = ()
     _is_frozen = False
-    _has_ids_of_steps = False
+    _relies_on_steps = False
     calls_made = 0
     repeating_calls = 0  # of checkpointed objects, which execute although they have an outcome
 
@@ -214,19 +214,20 @@ class Scheduler(RunState):
         if not self.over and self.journal.note_unrecorded(action):
             with contextlib.suppress(RuntimeError):  # The loop has closed.
                 Context().run(self.loop.call_soon_threadsafe, self._on_active)
-            if self._has_ids_of_steps and side_effect([action]):
+            if self._relies_on_steps and side_effect([action]):
                 self.journal.note_unrecorded(Unrecorded(STEP_FILES, what))
                 if self.on_rerun is not None and self.has_skipped_step:
                     self.run_again(action, with_steps=True)
             if self.on_rerun is not None and kind in (PROCESS, CONNECTION, NEW_PATH):
                 self._leave_lost_run(action)
 
-    def note_ids_of_steps(self) -> None:
-        """Note that plain code gets ids which stay the same unless the steps run again.
+    def note_reliance_on_steps(self) -> None:
+        """Note that plain code continues from the ids or effects of steps, which a replay skips.
 
-        It may name anything outside the journal after them, and a restore must not find that.
+        A restore must not find what that code has changed in the files or sessions that they name
+        or have set up. So after any side effect, the steps run again.
         """
-        self._has_ids_of_steps = True
+        self._relies_on_steps = True
         if what := side_effect(self.journal.unrecorded):
             self.note_unrecorded(STEP_FILES, what)
 

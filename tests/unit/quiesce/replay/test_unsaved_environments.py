@@ -222,3 +222,32 @@ def test_a_repeated_call_changes_the_agents_object_and_not_a_copy_from_a_hook(tm
 
     assert played.reply.result == [2, 3]
     assert played.prompts == ["0", "1", "2"]
+
+
+@pytest.mark.parametrize("crashes_s", [[2.5 * MODEL_S], [0.5 * MODEL_S, 2 * MODEL_S]])
+def test_plain_calls_do_not_add_twice_to_a_file_that_a_saved_call_has_emptied(tmp_path, crashes_s):
+    path = tmp_path / "moves"
+
+    @checkpointed("reset", "listen", "act", complete=True)
+    class Writing:
+        def reset(self):
+            path.write_text("")
+
+        def listen(self, note):
+            note("called")
+
+        def act(self):
+            with path.open("a") as file:
+                file.write("x")
+
+    async def agent(http, _):
+        game = Writing()
+        game.reset()
+        await chat(http, "ready")
+        game.listen([].append)
+        for turn in range(3):
+            game.act()
+            await chat(http, turn)
+        return path.read_text()
+
+    assert Crashes(tmp_path, agent, *crashes_s, kind=None).reply.result == "xxx"
