@@ -65,6 +65,7 @@ NOT_SEEN = (
     "the agent. If it is of a dataclass that inherits the declaration, declare that class too"
 )
 READS_CLOCK = "a method reads a clock instead of `quiesce.elapsed()`"
+OLD_TIME = "a time in its state would count the downtime"
 NO_KEY = "a crash may have interrupted a call that has no key"
 _CONSTRUCTING: set[int] = set()
 
@@ -558,6 +559,9 @@ class EnvironmentCall(StepCall):
                     self.run.note_reliance_on_steps()
             elif self._is_replayed and (state := SavedState.of(outcome)):
                 Context().run(self._skip_saved_state, state, outcome)
+        # Nothing reports the readings of plain code.
+        if environment.may_have_old_time and (self.has_read_clock or environment.is_plain):
+            environment.run_again(OLD_TIME)
         if not self.overlaps_own:
             past = f"{self._digest} {sorted(saved.items())}"
             environment.chain = hashlib.sha256(past.encode()).hexdigest()
@@ -569,7 +573,7 @@ class EnvironmentCall(StepCall):
         if saved is None or isinstance(outcome, Failure) or run.has_noted(STEP_FILES):
             environment.run_again("its state was not saved")
         if saved.has_read_clock and not (environment.attaches or run.catch_up.keeps_date):
-            environment.run_again("a time in its state would count the downtime")
+            environment.run_again(OLD_TIME)
         try:
             with environment.executing():
                 restored = environment.restore(saved, self._arguments.values)

@@ -175,6 +175,7 @@ class Environment:
         self.is_slow_to_export = False
         self.has_drawn_ids = False
         self.has_effects = False  # whether one of its saved calls has
+        self.may_have_old_time = False  # whether a load may have replaced a reading of a clock
         self.has_shared = False  # whether its last export names objects of other code
         self._unloaded_states = 0
         self.origin = origin
@@ -351,6 +352,8 @@ class Environment:
         self.replayed_calls += 1
         self.is_closed = saved.is_closed
         self.has_effects |= saved.has_effects
+        clock = self.run.catch_up
+        self.may_have_old_time |= clock.is_observed and not (self.attaches or clock.keeps_date)
         self.run.unconfirmed_sessions.discard(self.name)
         if self.attaches and not self.is_closed:
             self.run.unconfirmed_sessions.add(self.name)

@@ -251,3 +251,41 @@ def test_plain_calls_do_not_add_twice_to_a_file_that_a_saved_call_has_emptied(tm
         return path.read_text()
 
     assert Crashes(tmp_path, agent, *crashes_s, kind=None).reply.result == "xxx"
+
+
+@checkpointed("reset", "listen", "began_at")
+class Timed:
+    def __init__(self):
+        self.began = time.time()
+
+    def reset(self):
+        pass
+
+    def listen(self, note):
+        note("called")
+
+    def began_at(self):
+        time.time()
+        return self.began
+
+
+@pytest.mark.parametrize("crash_s", [0.5 * MODEL_S, 1.5 * MODEL_S])
+@pytest.mark.parametrize("calls_back", [False, True])
+def test_a_method_that_reads_a_clock_finds_no_time_from_before_the_crash(
+    tmp_path, calls_back, crash_s
+):
+    async def agent(http, _):
+        game = Timed()
+        began = game.began
+        game.reset()
+        if calls_back:
+            game.listen([].append)
+        await chat(http, 0)
+        error_s = game.began_at() - began
+        await chat(http, 1)
+        return error_s
+
+    played = Crashes(tmp_path, agent, crash_s, kind=None)
+
+    assert played.reply.result == 0
+    assert played.prompts == ["0", "1"]
