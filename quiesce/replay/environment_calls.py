@@ -65,6 +65,7 @@ NOT_SEEN = (
     "the agent. If it is of a dataclass that inherits the declaration, declare that class too"
 )
 READS_CLOCK = "a method reads a clock instead of `quiesce.elapsed()`"
+FOREIGN_CALL = "it is called from a step, another rollout, or a thread's own event loop"
 OLD_TIME = "a time in its state would count the downtime"
 NO_KEY = "a crash may have interrupted a call that has no key"
 _CONSTRUCTING: set[int] = set()
@@ -155,6 +156,8 @@ def _call_for(method: Method, function: Function, args: Any, kwargs: Any) -> Env
         if current_run() is not None and id(holder) not in _CONSTRUCTING:
             Context().run(warn_once, f"This {type(holder).__qualname__} is not saved", NOT_SEEN)
         return None
+    if environment.is_plain and environment.calls and run is None and STEP_OF.get() is not None:
+        environment.stop_saving(FOREIGN_CALL)  # A replay would skip that step.
     if environment.is_plain or (run is None and environment.is_executing):
         environment.is_closed |= method.name == options.close
         return None
@@ -171,10 +174,9 @@ def _call_for(method: Method, function: Function, args: Any, kwargs: Any) -> Env
         environment.is_closed = method.name == options.close
         return None
     if is_foreign:
-        reason = "it is called from a step, another rollout, or a thread's own event loop"
         if environment.replayed_calls:
-            environment.run_again(reason)
-        environment.stop_saving(reason)
+            environment.run_again(FOREIGN_CALL)
+        environment.stop_saving(FOREIGN_CALL)
         return None
     bound = functools.partial(function, *args, **kwargs)
     return EnvironmentCall(environment, method, bound, method.arguments(args, kwargs, holder))

@@ -6,16 +6,17 @@ import random
 import string
 import time
 import uuid
-from contextvars import Context
+from contextvars import Context, ContextVar
 
 import pytest
 
-from quiesce import checkpointed
+from quiesce import checkpointed, step
 from tests.unit.quiesce.replay.crashing import MODEL_S, Crashes, chat
 
 TURNS = 5
 MARKS = {"ran_again", "repeated_effects"}
 CACHE = {}
+GAME = ContextVar("game")  # It is no input of a step, so its change is not seen.
 
 
 def keep_generator(game, _):
@@ -289,3 +290,26 @@ def test_a_method_that_reads_a_clock_finds_no_time_from_before_the_crash(
 
     assert played.reply.result == 0
     assert played.prompts == ["0", "1"]
+
+
+def test_a_steps_call_of_an_object_that_is_no_longer_saved_is_not_lost(tmp_path):
+    @checkpointed("act", complete=True)
+    class Counting:
+        moves = 0
+
+        def act(self, note):
+            note("called")
+            self.moves += 1
+
+    @step
+    def move():
+        GAME.get().act(str)
+
+    async def agent(http, _):
+        GAME.set(game := Counting())
+        game.act([].append)
+        move()
+        await chat(http, 0)
+        return game.moves
+
+    assert Crashes(tmp_path, agent, MODEL_S / 2, kind=None).reply.result == 2
