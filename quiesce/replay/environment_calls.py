@@ -437,7 +437,7 @@ class EnvironmentCall(StepCall):
             may_lack_state = True
         else:
             headers.append(saved.as_header())
-            may_lack_state = environment.has_shared and not saved.folder
+            may_lack_state = environment.has_shared and not (saved.folder or saved.is_gone)
         if may_lack_state and self._can_repeat:
             headers.append((REPEATABLE, self._id_seed))
         return Reply(outcome.status, tuple(headers), outcome.body)

@@ -313,3 +313,25 @@ def test_a_steps_call_of_an_object_that_is_no_longer_saved_is_not_lost(tmp_path)
         return game.moves
 
     assert Crashes(tmp_path, agent, MODEL_S / 2, kind=None).reply.result == 2
+
+
+def test_a_closing_call_that_leaves_no_state_is_not_repeated(tmp_path):
+    @checkpointed("act", close="close", complete=True)
+    class Closing:
+        def act(self):
+            self.marks = MARKS
+            return uuid.uuid4().hex
+
+        def close(self):
+            keep_generator(self, None)
+
+    async def agent(http, _):
+        game = Closing()
+        await chat(http, game.act())
+        game.close()
+        await chat(http, "closed")
+
+    played = Crashes(tmp_path, agent, 1.5 * MODEL_S, kind=None)
+
+    assert len(played.prompts) == 2
+    assert not MARKS & played.reply.resumptions.keys()
