@@ -108,7 +108,7 @@ class _Limited(asyncio.Protocol):
         self._cancel_timer()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: Any) -> None:
         """Parse the data, and reject the request if its head has grown too large."""
         self._buffered_bytes += len(data)
         if self._part == "body" and len(data) == getattr(self.transport, "max_size", 0):
