@@ -43,7 +43,12 @@ def crash(folder):
         with contextlib.suppress(FileNotFoundError):  # A thread may rename its temporary file.
             shutil.copy2(source, target)
 
-    return Path(shutil.copytree(folder, folder.with_name("crashed"), copy_function=copy))
+    crashed = folder.with_name("crashed")
+    for _ in range(10):
+        with contextlib.suppress(shutil.Error):  # A thread may prune a snapshot.
+            return Path(shutil.copytree(folder, crashed, copy_function=copy))
+        shutil.rmtree(crashed)
+    raise AssertionError(f"{folder} keeps changing.")
 
 
 def a_worker():

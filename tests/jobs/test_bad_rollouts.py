@@ -123,9 +123,9 @@ async def test_a_spinning_thread_is_interrupted_after_its_time_limit(model, tmp_
 
 
 async def test_no_rollout_is_charged_while_another_blocks_the_event_loop(model, tmp_path):
-    async with job_of(model, tmp_path, bad_agents.block_briefly, timeout_s=4) as job:
-        groups = await job.play(1, [{}] * 10)
-    assert [rollout.error for (rollout,) in groups] == [None] * 10
+    async with job_of(model, tmp_path, bad_agents.block_briefly, timeout_s=10) as job:
+        groups = await job.play(1, [{}] * 24)
+    assert [rollout.error for (rollout,) in groups] == [None] * 24
 
 
 async def test_a_blocked_worker_is_lost_only_once_it_is_stopped(model, tmp_path, monkeypatch):
