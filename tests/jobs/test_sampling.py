@@ -229,6 +229,24 @@ async def test_an_evaluation_changes_the_parameters_of_its_own_rollouts(tmp_path
     assert not any(wire.SAMPLING in headers for _, headers, _ in model.requests)
 
 
+async def test_a_judge_gets_the_cache_salt_and_no_other_versioned_field(tmp_path, model):
+    fields = {"cache_salt": "salt-{version}", "user": "user-{version}"}
+    options = {"versioned_fields": fields, "reset_cache": False}
+    async with Job(
+        tmp_path, agent=judged, model=model.url, trained_models="policy", policy_options=options
+    ) as job:
+        for step in (1, 2):
+            await job.new_weights(lambda: None)
+            await job.play(step, [{"url": model.url}])
+    sent = [(body["model"], body["cache_salt"], body.get("user")) for _, _, body in model.requests]
+    assert sent == [
+        ("policy", "salt-0", "user-0"),
+        ("judge", "salt-0", None),
+        ("policy", "salt-1", "user-1"),
+        ("judge", "salt-1", None),
+    ]
+
+
 def test_a_run_takes_the_parameters_as_flags(tmp_path, model, capsys):
     tasks = tmp_path / "tasks.jsonl"
     tasks.write_text(json.dumps({"url": model.url}) + "\n")

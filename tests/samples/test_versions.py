@@ -2,6 +2,7 @@
 
 import asyncio
 
+import httpx
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -12,8 +13,9 @@ from quiesce.models.apis.api import Output, VersionSpan
 from quiesce.participants.gym.protocol.weights import WeightsState
 from quiesce.participants.gym.versions import FILE, VersionHistory
 from quiesce.servers.policy.capture import CallVersions, version_columns
+from tests.harness.job import ask
 from tests.recovery.job import simulated
-from tests.samples.job import TOKENS, TURN_S, VersionedJob
+from tests.samples.job import CHAT, TOKENS, TURN_S, VersionedJob
 
 FREEZES = {"pause_routes": "vllm"}
 
@@ -209,6 +211,19 @@ async def test_a_held_request_goes_to_the_new_adapter(root):
     assert (await job.row())["policy_version"] == [0, 1, 1, 1]
     sent = [(request["model"], request["cache_salt"]) for request in job.model.requests]
     assert sent == [("adapter-0", "0"), *[("adapter-1", "1")] * 3]
+
+
+@simulated
+async def test_a_call_of_no_rollout_gets_only_the_cache_salt(root):
+    fields = {"model": "adapter-{version}", "cache_salt": "{version}"}
+    job = VersionedJob(root, policy={"versioned_fields": fields})
+    await job.until_turn(0)
+    await job.update(1)
+    async with httpx.AsyncClient(transport=job.network) as http:
+        await job.trainer.does(ask(http, CHAT, {"model": "judge", "messages": [{"content": [0]}]}))
+    judged = [request for request in job.model.requests if request["model"] == "judge"]
+    assert [request["cache_salt"] for request in judged] == ["1"]
+    await job.row()
 
 
 @simulated

@@ -24,6 +24,7 @@ from quiesce.servers.policy.prompt_ids import IN_REQUEST, PromptParser
 from quiesce.util.json_values import mapping
 
 _SOURCES = ("request", "reply")
+CACHE_SALT = "cache_salt"
 
 # A message with one of these may be an image, or have text elsewhere than in its content.
 _STRUCTURED = frozenset({"type", *TEXTS, *NESTED}) - {"content"}
@@ -140,7 +141,8 @@ def read_request(
         stored_images: The ids of the images that an earlier row of the rollout has.
         sampling: Sampling parameters that replace the request's own.
         renamed_for: Returns the server's names for them, given the API and the model.
-        trained: The models to which `overrides` and `sampling` apply. The default is all.
+        trained: The models to which `overrides` and `sampling` apply. The default is all. A cache
+            salt applies to the others too, because they may be names for the same weights.
         image_ids: Knows the images of the rollout's previous request.
         omits_images: Whether the row gets only the ids of its new images.
 
@@ -162,7 +164,10 @@ def read_request(
     sampling_fields, parameters = spelling.with_sampling(mapping(data), sampling, renamed)
     replaced = renamed.keys() & sampling.keys() & mapping(data).keys()
     changes = {**overrides, **sampling_fields}
-    if is_trained and isinstance(data, dict) and (replaced or not changes.items() <= data.items()):
+    if not is_trained:
+        replaced = set()
+        changes = {CACHE_SALT: overrides[CACHE_SALT]} if CACHE_SALT in overrides else {}
+    if isinstance(data, dict) and (replaced or not changes.items() <= data.items()):
         data = {name: value for name, value in data.items() if name not in replaced} | changes
         body = parser.dumps(data).encode()
     fields = mapping(data)

@@ -26,6 +26,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.models.apis import UNKNOWN, api_of
 from quiesce.models.apis.api import ModelApi
 from quiesce.models.sampling import Parameters, Renamed, Sampling
 from quiesce.models.trained_models import (
@@ -68,7 +69,7 @@ from quiesce.servers.policy import ledger as ledgers
 from quiesce.servers.policy.capture import CallVersions, Capture, StoreRow, reported_version
 from quiesce.servers.policy.hidden_aborts import is_hidden_abort
 from quiesce.servers.policy.ledger import CallLedger, LedgerCall
-from quiesce.servers.policy.loop_request import LoopRequest, read_request
+from quiesce.servers.policy.loop_request import CACHE_SALT, LoopRequest, read_request
 from quiesce.servers.policy.model_servers import (
     Known,
     ModelServer,
@@ -314,7 +315,10 @@ class PolicyServerCore(Part[CallLedger]):
                 replica = self._replicas.choose(request.headers[wire.PROBE], probed.replica)
             else:
                 replica = self._replicas.choose_without_rollout() if can_move else 0
-            sent = await self._like_a_turn(request, body, upstreams[replica]) if is_turn else body
+            if is_turn:
+                sent = await self._like_a_turn(request, body, upstreams[replica])
+            else:
+                sent = await self._salted(request, body)
             try:
                 return await upstreams[replica].forward(request, sent)
             except Refused as refusal:
@@ -322,6 +326,15 @@ class PolicyServerCore(Part[CallLedger]):
                 if not (has_others and moves_left):
                     raise
                 moves_left -= 1
+
+    async def _salted(self, request: Request, body: bytes) -> bytes:
+        """Return the body with the cache salt, so that a judge reads no cache of older weights."""
+        path = request.scope["path"]
+        salt = self._updates.cache_salt()
+        if salt is None or not generates(request.scope) or api_of(path) is UNKNOWN:
+            return body
+        reading = partial(read_request, path, body, PromptParser(), {CACHE_SALT: salt})
+        return (await offload_if(len(body) > LONG_REQUEST_BYTES, reading)).body
 
     async def _like_a_turn(self, request: Request, body: bytes, upstream: Upstream) -> bytes:
         """Return a probe's body with the sampling and the model name that a turn gets."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from itertools import compress
@@ -24,6 +25,7 @@ from quiesce.participants.gym.protocol.weights import (
     WeightsState,
 )
 from quiesce.servers.hold.gate import ServerGate
+from quiesce.servers.policy.loop_request import CACHE_SALT
 from quiesce.servers.policy.model_servers import (
     CallFailed,
     ModelServer,
@@ -129,6 +131,17 @@ class Updates:
             name: text.replace(PLACEHOLDER, version).replace("{incarnation}", incarnation)
             for name, text in self._fields.items()
         }
+
+    def cache_salt(self) -> str | None:
+        """Return the configured salt for a call of no rollout, which gets no other field.
+
+        While the version is unknown, each such call gets a salt of its own.
+        """
+        if CACHE_SALT not in self._fields:
+            return None
+        if self.current() == UNKNOWN_VERSION:
+            return secrets.token_hex(16)
+        return self.versioned_fields()[CACHE_SALT]
 
     def is_superseded(self, model: str) -> bool:
         """Return whether a weight update has added a newer model, so this one may be outdated."""
