@@ -22,7 +22,7 @@ def __getattr__(name: str) -> object:
     try:
         return importlib.import_module("quiesce.integrations.verl.manager").JobManager
     except ModuleNotFoundError as error:
-        advice = "Install it with: pip install 'verl==0.9.1' 'quiesce[server]'"
+        advice = "Install it with: pip install 'verl==0.10.0' 'quiesce[server]'"
         raise ModuleNotFoundError(
             f"quiesce.verl needs {error.name}. {advice}", name=error.name
         ) from error

@@ -12,7 +12,7 @@ from quiesce import JobError
 from quiesce.integrations.verl.failures import FailureStreak
 from quiesce.integrations.verl.job import BlockingSubmittingJob, SubmittingJob
 from quiesce.integrations.verl.rows import UNCUT, outputs_of
-from quiesce.integrations.verl.settings import MODEL, ROLLOUT, VLLM, Settings, warn_if_untested
+from quiesce.integrations.verl.settings import MODEL, ROLLOUT, VLLM, Settings, check_release
 from quiesce.integrations.verl.updates import FixedUpdates
 from quiesce.jobs.results import FailedReward, Rollout
 from quiesce.models.sampling import NEUTRAL
@@ -20,7 +20,6 @@ from tests.fresh import REPOSITORY
 from tests.jobs.support import expected, options
 
 CONFIG = {
-    "trainer.use_v1": True,
     "trainer.default_local_dir": "run",
     "trainer.v1.trainer_mode": "separate_async",
     "trainer.v1.separate_async.num_warmup_batches": 1.5,
@@ -34,6 +33,16 @@ CONFIG = {
     f"{ROLLOUT}.top_p": 1,
     f"{ROLLOUT}.top_k": -1,
     f"{ROLLOUT}.val_kwargs": {"temperature": 0, "top_p": 0.5, "top_k": 5, "n": 2},
+    f"{ROLLOUT}.external_kv_cache_invalidation": "reset",
+}
+SALT = {f"{ROLLOUT}.external_kv_cache_invalidation": "salt"}
+# The keys with "new" in their names stand for those of a later release.
+DEFAULTS = {
+    "ignore_eos": False,
+    "new_limit": 3,
+    "agent": {"num_workers": 8, "new_switch": True},
+    "val_kwargs": {"n": 1},
+    "disaggregation": {"enabled": False},
 }
 
 
@@ -46,7 +55,7 @@ def settings(changes=(), **section):
             parent = parent.setdefault(key, {})
         parent[name] = value
     config["quiesce"] = {"agent": "agent:play", **section}
-    return Settings.of(config, config["quiesce"])
+    return Settings.of(config, config["quiesce"], DEFAULTS)
 
 
 def rollout(*calls, failed_reward=None, result=None, **columns):
@@ -93,6 +102,39 @@ def test_the_job_follows_verls_settings_and_the_users():
     }
 
 
+def test_each_start_has_its_own_cache_salt_beside_the_users_fields():
+    own = {"versioned_fields": {"user": "v{version}", "cache_salt": "{version}"}}
+    first, second = (settings(SALT, policy_options=own) for _ in range(2))
+    fields, others = (
+        one.job_options["policy_options"]["versioned_fields"] for one in (first, second)
+    )
+    assert fields["user"] == "v{version}"
+    salts = {one["cache_salt"].format(version=n) for one in (fields, others) for n in (1, 2)}
+    assert len(salts) == 4
+    assert first.recipe == second.recipe == settings().recipe
+
+
+@pytest.mark.parametrize(
+    ("path", "default", "other"),
+    [
+        ("new_limit", 3, 0),
+        ("new_limit", 3, None),
+        ("agent.new_switch", True, False),
+        ("new", None, 0),
+    ],
+)
+def test_an_unknown_rollout_setting_is_refused_unless_it_has_its_default(path, default, other):
+    assert settings({f"{ROLLOUT}.{path}": default}).job_options == settings().job_options
+    with pytest.raises(ValueError, match=rf"{ROLLOUT}\.{path}\. .* {default}\.$"):
+        settings({f"{ROLLOUT}.{path}": other})
+
+
+def test_settings_of_the_servers_and_of_verls_loops_may_change():
+    changes = {"max_num_seqs": 4, "engine_kwargs.vllm.any": 1, "multi_turn.enable": True}
+    changed = settings({f"{ROLLOUT}.{path}": value for path, value in changes.items()})
+    assert changed.job_options == settings().job_options
+
+
 def test_saved_groups_fit_only_a_run_that_samples_and_batches_alike():
     others = [
         settings({f"{ROLLOUT}.temperature": 1}),
@@ -108,7 +150,7 @@ def test_saved_groups_fit_only_a_run_that_samples_and_batches_alike():
 @pytest.mark.parametrize(
     ("changes", "remedy"),
     [
-        ({"trainer.use_v1": False}, {}),
+        ({f"{ROLLOUT}.external_kv_cache_invalidation": "never"}, {}),
         ({"trainer.v1.trainer_mode": "mine"}, {}),
         ({f"{ROLLOUT}.name": "sglang"}, {}),
         ({f"{ROLLOUT}.disaggregation.enabled": True}, {}),
@@ -165,10 +207,12 @@ def test_a_wrong_key_of_the_section_is_named(section):
 
 def test_only_the_release_of_the_drill_gets_no_warning(caplog):
     pins = (REPOSITORY / "examples/verl/requirements.txt").read_text()
-    warn_if_untested(pins.partition("verl==")[2].split()[0])
+    check_release(pins.partition("verl==")[2].split()[0])
     assert not caplog.records
-    warn_if_untested("0.10.0.dev")
-    assert "0.10.0.dev" in caplog.text
+    check_release("0.11.0.dev")
+    assert "0.11.0.dev" in caplog.text
+    with pytest.raises(ValueError, match="verl=="):
+        check_release("0.9.1")
 
 
 class Batch(SimpleNamespace):

@@ -17,10 +17,11 @@ from tests.trainers import verl_world
 import game
 import ray
 import train
+from hydra import compose, initialize_config_module
 from verl.trainer import main_ppo
 from verl.utils.tracking import Tracking
 
-from quiesce.verl import JobManager  # noqa: F401  imported once, for all attempts
+from quiesce.verl import JobManager
 from tests.trainers import drill as harness
 from tests.trainers import verl_agent, verl_servers
 from tests.trainers.drill import of
@@ -41,14 +42,15 @@ SETTINGS = [
     "+quiesce.tools.schedule._target_=quiesce.Tool",
     "+quiesce.tools.schedule.mode=stateless",
 ]
+SALT = f"{ROLLOUT}.external_kv_cache_invalidation=salt"
 MODES = {
     # Here verl's reward function scores.
     "sync": [
         f"quiesce.agent={verl_agent.__name__}:play_unscored",
         f"reward.custom_reward_function.path={verl_agent.__file__}",
     ],
-    "colocate_async": ["actor_rollout_ref.actor.ppo_mini_batch_size=1"],  # two updates a step
-    "separate_async": [],
+    "colocate_async": [SALT, "actor_rollout_ref.actor.ppo_mini_batch_size=1"],  # two updates a step
+    "separate_async": [SALT],
 }
 # A program in a sandbox plays without a schedule, and verl drops groups whose rewards are equal.
 PROGRAM = [
@@ -85,7 +87,8 @@ def train_in_worker(mode, overrides, probe):
 
     def weights(config, **_):
         is_used = (config.backend != "naive") == (mode == "separate_async")
-        return verl_servers.Weights(gpus) if is_used else MagicMock()
+        kind = verl_servers.PublishedWeights if mode == "separate_async" else verl_servers.Weights
+        return kind(gpus) if is_used else MagicMock()
 
     settings = [
         *train.QUIESCE,
@@ -141,12 +144,12 @@ def reward_of(index, cards):
     return -abs(total - game.TARGET) / game.TARGET
 
 
-def expected_rows(step, life):
-    """Build a step's rows from what the model has generated, without any code of quiesce."""
+def expected_rows(groups, life):
+    """Build these groups' rows from what the model has generated, without any code of quiesce."""
     rollouts = defaultdict(list)
     for told in of("turn", life):
         group, member, _ = told["turn"]
-        if group // GROUPS + 1 == step:
+        if group in groups:
             rollouts[group % train.GAMES, member].append(told)
     assert [len(turns) for turns in rollouts.values()] == [LAST_TURN + 1] * GROUPS * SIBLINGS
     for (index, member), turns in rollouts.items():
@@ -184,7 +187,7 @@ def comparable(row):
 def check_rows(life):
     """Check an attempt that has generated all the tokens that it trains on."""
     for told in of("learns", life):
-        expected = expected_rows(told["step"], life)
+        expected = expected_rows(range((told["step"] - 1) * GROUPS, told["step"] * GROUPS), life)
         assert sorted(map(comparable, told["rows"])) == sorted(map(comparable, expected)), (
             f"the rows of step {told['step']} are not what the model has generated"
         )
@@ -209,10 +212,15 @@ def check_validation(life):
     assert all(abs(reward - mean) < 1e-6 for reward in logged.values())
 
 
-def check_metrics(life):
+def totals_of(life):
     totals = Counter()
     for told in of("logs", life):
         totals.update(told["data"])
+    return totals
+
+
+def check_metrics(life):
+    totals = totals_of(life)
     epochs = STEPS * GROUPS // train.GAMES
     assert totals["quiesce/rollouts"] == STEPS * GROUPS * SIBLINGS
     assert totals["quiesce/rows"] == sum(len(told["rows"]) for told in of("learns", life))
@@ -220,6 +228,19 @@ def check_metrics(life):
     assert totals["quiesce/failed"] == epochs
     assert totals["quiesce/left_out"] == 0
     assert totals["quiesce/truncated"] == epochs * SIBLINGS
+
+
+def check_salts(mode, lives):
+    """Check that a KV store which outlives all attempts never mixes the entries of two weights."""
+    calls = of("caches", *lives)
+    salts = {told["salt"] for told in calls}
+    if SALT not in MODES[mode]:
+        assert salts == {None}
+        return
+    assert None not in salts
+    assert len({(told["salt"], told["weights"]) for told in calls}) == len(salts)
+    # Within an attempt, calls to the same weights share their entries.
+    assert len(salts) == sum(len({told["weights"] for told in of("caches", one)}) for one in lives)
 
 
 def check_work_is_kept(kills, lives):
@@ -258,6 +279,42 @@ def check_error_stops_verl(mode, folder):
     assert ending.endswith("exit 1"), ending
 
 
+def check_left_out(folder):
+    """Check that verl learns of a group without rows, which it then replaces with the next one."""
+    settings = [
+        f"quiesce.agent={verl_agent.__name__}:leave_out_first_game",
+        "trainer.v1.sampler.sync_refill_failed_groups=true",
+        "data.gen_batch_size=1",
+        "trainer.total_training_steps=1",
+    ]
+    (life,) = harness.run(partial(live, "sync", settings), folder, [None], quiesce=True)
+    (learned,) = of("learns", life)
+    expected = expected_rows(range(1, GROUPS + 1), life)
+    assert sorted(map(comparable, learned["rows"])) == sorted(map(comparable, expected))
+    totals = totals_of(life)
+    assert totals["quiesce/rollouts"] == (GROUPS + 1) * SIBLINGS
+    assert totals["quiesce/left_out"] == SIBLINGS
+
+
+def check_refusal(folder):
+    """Check that the manager finds verl's defaults, in its file and in its class."""
+    with initialize_config_module("verl.trainer.config", version_base=None):
+        changes = [
+            f"{ROLLOUT}.ignore_eos=true",
+            f"+{ROLLOUT}.prefix_cache_namespace=mine",
+            f"+{ROLLOUT}.moe_tensor_parallel_size=1",
+            f"{ROLLOUT}.gpu_memory_utilization=0.8",
+        ]
+        config = compose("ppo_trainer", [*train.JOB, *train.QUIESCE, *changes])
+    config.trainer.default_local_dir = str(folder)
+    refusal = ""
+    try:
+        JobManager(config)
+    except ValueError as error:
+        refusal = str(error)
+    assert re.findall(rf"{ROLLOUT}\.(\w+)", refusal) == ["ignore_eos", "prefix_cache_namespace"]
+
+
 def check_program(folder):
     """Without a schedule no two runs are equal, so check each row on its own."""
     attempt = partial(live, "separate_async", PROGRAM)
@@ -294,6 +351,7 @@ def check_mode(mode, folder, kills, *, short):
     harness.check_no_warnings(folder / "killed")
     assert "has not committed" not in (folder / "killed" / "log.txt").read_text()
     check_work_is_kept(kills, lives)
+    check_salts(mode, [whole, *lives])
     assert not of("exposed", whole, *lives), "a model call met an abort or a sleeping server"
     if not short:
         check_going_back(mode, folder / "whole")
@@ -302,12 +360,16 @@ def check_mode(mode, folder, kills, *, short):
 
 
 def drill(folder, kills, *, short):
+    checks = {
+        "refusal": check_refusal,
+        "guide": check_guide,
+        "left_out": check_left_out,
+        "program": check_program,
+    }
     # The short drill has only the mode in which rollouts span the servers' sleep.
-    default = "guide colocate_async" if short else " ".join(["guide", *MODES, "program"])
+    default = "refusal guide colocate_async" if short else " ".join([*checks, *MODES])
     for case in os.environ.get("VERL_CASES", default).split():
-        if case == "guide":
-            check_guide(folder / case)
-        elif case == "program":
-            check_program(folder / case)
+        if case in checks:
+            checks[case](folder / case)
         else:
             check_mode(case, folder / case, kills, short=short)

@@ -33,6 +33,11 @@ async def play_unscored(task, http):
     return {"sum": (await play(task, http))["sum"]}
 
 
+async def leave_out_first_game(task, http):
+    result = await play(task, http)
+    return {"left_out": "it has no answer key"} if task["index"] == 0 else result
+
+
 def compute_score(ground_truth, extra_info, **_):
     return -abs(extra_info["result"]["sum"] - ground_truth) / ground_truth
 

@@ -3,6 +3,7 @@
 verl serves vLLM's own app, without its development routes. Its gate holds only calls through Ray.
 So an abort or a sleep ends the HTTP calls in flight with the finish reason "abort", and later ones
 enter the paused engine and wait there. verl considers that unsafe, so both are logged as "exposed".
+So is a call that comes before published weights have been loaded.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from tests.trainers.stand_in import GROUPS, SIBLINGS, TURNS, Model
 
 REPLICAS = 2
 GENERATION_S = 0.02
+LOADING_S = 0.5
 TRAINING = {"temperature": 0.7, "top_p": 0.9, "top_k": 20}
 VALIDATION = {"temperature": 0, "top_p": 1, "top_k": -1}
 LAST_TURN = TURNS - 2
@@ -36,6 +38,7 @@ class Servers(Model):
         self.scheduling = asyncio.Event()
         self.aborts = 0
         self.serving = []
+        self.loading = None
 
     async def listen(self):
         """Serve on a new port, and return its address."""
@@ -55,6 +58,22 @@ class Servers(Model):
 
     async def resume(self):
         self.scheduling.set()
+
+    async def publish(self):
+        """Load the trainer's weights in the background, and serve the old ones until then."""
+
+        async def load():
+            await asyncio.sleep(LOADING_S)
+            await self.pause()
+            await self.sync()
+            await self.resume()
+
+        await self.until_loaded()
+        self.loading = asyncio.create_task(load())
+
+    async def until_loaded(self):
+        if self.loading:
+            await self.loading
 
     def group_of(self, game):
         # Each epoch has one group of this game, and only one of them can be in flight.
@@ -79,7 +98,7 @@ class Servers(Model):
             body["messages"], add_generation_prompt=True, tokenize=False
         )
         prompt = self.tokenizer.encode(text)
-        if not self.scheduling.is_set():
+        if not self.scheduling.is_set() or (self.loading and not self.loading.done()):
             self.probe.tell("exposed")
             await self.scheduling.wait()
         aborts = self.aborts
@@ -92,6 +111,7 @@ class Servers(Model):
     async def generate(self, body, prompt):
         game, member, turn = body.get("player", UNSCHEDULED)
         sampling = {name: body.get(name) for name in TRAINING}
+        self.probe.tell("caches", salt=body.get("cache_salt"), weights=self.served["weights"])
         if game >= train.GAMES:
             self.probe.tell("validates", version=self.served["version"], sampling=sampling)
             return self.reply(body, prompt, "4", self.ids_of("4"))
@@ -140,3 +160,13 @@ class Weights:
         self.abort_replicas()
         ray.get(self.servers.sync.remote())
         self.resume_generation_replicas()  # vLLM's wake_up does this too
+
+    def wait_for_weight_update(self):
+        ray.get(self.servers.until_loaded.remote())
+
+
+class PublishedWeights(Weights):
+    """The same with a backend that has `support_publish_weights`."""
+
+    def update_weights(self, _step):
+        ray.get(self.servers.publish.remote())

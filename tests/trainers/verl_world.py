@@ -43,12 +43,6 @@ SETTINGS = [
 ]
 
 
-class Rank(int):
-    """The only rank. verl 0.9.1 takes it as a number, and 0.10.0 reads its `dp_rank`."""
-
-    dp_rank = 0
-
-
 class Rewards:
     """A stand-in for the handle of verl's reward worker. The worker runs in the calling process."""
 
@@ -107,7 +101,8 @@ def stand_ins(gpus, servers, weights):
         manager.global_load_balancer.remove_servers.remote.return_value = []
         return manager
 
-    actor = MagicMock(_dispatch_info={"actor": [Rank()]}, update_actor=update_actor)
+    rank = SimpleNamespace(dp_rank=0)
+    actor = MagicMock(_dispatch_info={"actor": [rank]}, update_actor=update_actor)
     actor.save_checkpoint = lambda path, *_, **__: ray.get(gpus.save.remote(weights_in(path)))
     actor.load_checkpoint = lambda local_path, **_: ray.get(
         gpus.load.remote(weights_in(local_path))

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
+import dataclasses
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
+from importlib import resources
 from typing import Any
 
 import ray
@@ -22,11 +23,12 @@ from verl.experimental.agent_loop import AgentLoopOutput
 from verl.trainer.ppo.v1 import AgentLoopManagerTQ, PPOTrainer
 from verl.trainer.ppo.v1.agent_loop_tq import AgentLoopWorkerTQ
 from verl.utils.checkpoint.checkpoint_manager import find_latest_ckpt_path
+from verl.workers.config import RolloutConfig
 
 from quiesce.integrations.verl.failures import FailureStreak
 from quiesce.integrations.verl.job import BlockingSubmittingJob
 from quiesce.integrations.verl.rows import UNCUT, Output, outputs_of
-from quiesce.integrations.verl.settings import GREEDY, Settings, warn_if_untested
+from quiesce.integrations.verl.settings import GREEDY, Settings, check_release
 from quiesce.integrations.verl.updates import FixedUpdates
 from quiesce.jobs.errors import SetupError
 from quiesce.jobs.results import Group
@@ -57,10 +59,10 @@ class JobManager(AgentLoopManagerTQ):  # type: ignore[misc]
     """
 
     def __init__(self, config: Any, *others: Any, **named: Any) -> None:
-        warn_if_untested(verl.__version__)
+        check_release(verl.__version__)
         options = instantiate(config.get("quiesce") or {}, _convert_="all")
         resolved: Any = OmegaConf.to_container(config, resolve=True)
-        self._settings = Settings.of(resolved, options)
+        self._settings = Settings.of(resolved, options, _rollout_defaults(config))
         self._settings.create_verl_folder(resolved)
         super().__init__(config, *others, **named)
         self.agent_loop_workers_class = ray.remote(RowWriter)
@@ -89,6 +91,7 @@ class JobManager(AgentLoopManagerTQ):  # type: ignore[misc]
         is_separate = settings.mode == "separate_async"
         servers = trainer.standalone_server_manager if is_separate else trainer.llm_server_manager
         urls = [f"http://{address}/v1" for address in servers.get_addresses()]
+        _wait_for_weights(trainer, settings)
         # The command line of a Ray actor differs at each start.
         options = {"fingerprint": settings.recipe, **settings.job_options}
         job = BlockingSubmittingJob(model=urls, step=trainer.global_steps, **options)
@@ -362,6 +365,7 @@ class _Training:
         if self._settings.mode == "separate_async":
             self._pause()
         yield
+        _wait_for_weights(self._trainer, self._settings)
         self._hold.close()
         if self._has_checkpoint:
             self._has_checkpoint = False
@@ -389,10 +393,6 @@ class RowWriter:
         """Write a group's rows, and return the reward of each member that has any."""
         hidden = ("validate", "__rollout_n__", "__do_sample__")
         fields = {name: value for name, value in prompt.items() if name not in hidden}
-        score = self._worker._compute_score
-        if "validate" in inspect.signature(score).parameters:  # after verl 0.9.1
-            score = partial(score, validate=partition == "val")
-
         rewards: dict[int, float | None] = {}
 
         async def put(member: int, outputs: Sequence[Output]) -> None:
@@ -406,7 +406,7 @@ class RowWriter:
             extra_info = {**(row.get("extra_info") or {}), "result": scored.extra_fields["result"]}
             try:
                 # verl scores only the last output, and would pad its text to fit the others.
-                await score([scored], kwargs=row | {"extra_info": extra_info})
+                await self._worker._compute_score([scored], kwargs=row | {"extra_info": extra_info})
             except ray.exceptions.RayTaskError as error:
                 name = outputs[0]["extra_fields"]["rollout"]
                 log.warning("%s is left out, because verl could not score it: %s", name, error)
@@ -418,6 +418,21 @@ class RowWriter:
 
         await asyncio.gather(*itertools.starmap(put, enumerate(rollouts)))
         return rewards
+
+
+def _rollout_defaults(config: Any) -> Any:
+    """Return verl's default section `rollout`, whose references take their values from `config`."""
+    text = resources.files("verl.trainer.config").joinpath("rollout/rollout.yaml").read_text()
+    in_file = OmegaConf.to_container(OmegaConf.create(text, parent=config), resolve=True)
+    # The file omits some settings, which a user can add with a plus sign.
+    return OmegaConf.to_container(OmegaConf.merge(dataclasses.asdict(RolloutConfig()), in_file))
+
+
+def _wait_for_weights(trainer: Any, settings: Settings) -> None:
+    """Return once the servers have the weights, which verl's update may only have published."""
+    is_separate = settings.mode == "separate_async"
+    manager = trainer.standalone_checkpoint_manager if is_separate else trainer.checkpoint_manager
+    manager.wait_for_weight_update()
 
 
 def _item(column: Any, index: int) -> Any:

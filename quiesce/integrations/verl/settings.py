@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Mapping
+import re
+import secrets
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal
 
@@ -21,7 +23,7 @@ from quiesce.util.parsing import check_choice
 
 log = logger("quiesce.job")
 
-TESTED_RELEASE = "0.9.1"
+TESTED_RELEASE = "0.10.0"
 ROLLOUT = "actor_rollout_ref.rollout"
 MODEL = "actor_rollout_ref.model"
 VLLM = f"{ROLLOUT}.engine_kwargs.vllm"
@@ -52,6 +54,35 @@ _RECIPE = (
     "quiesce.trained_models",
     "quiesce.timeout_s",
 )
+# The keys of verl's section `rollout` that may differ from their defaults, with all that is below
+# them. verl applies some others only to its own calls, and each release adds more.
+_KNOWN = (
+    # The job applies or checks these.
+    "name", "n", "temperature", "top_p", "top_k", "prompt_length", "response_length",
+    "val_kwargs.n", "val_kwargs.temperature", "val_kwargs.top_p", "val_kwargs.top_k",
+    "agent.num_workers", "agent.agent_loop_manager_class", "external_kv_cache_invalidation",
+    "prometheus",
+    # These set up the servers, so they hold for HTTP calls too.
+    "nnodes", "n_gpus_per_node", "tensor_model_parallel_size", "data_parallel_size",
+    "expert_parallel_size", "pipeline_model_parallel_size", "gpu_memory_utilization",
+    "standalone_gpu_memory_utilization", "dtype", "quantization", "load_format", "seed",
+    "enforce_eager", "cudagraph_capture_sizes", "max_model_len", "max_num_seqs",
+    "max_num_batched_tokens", "enable_chunked_prefill", "enable_prefix_caching", "logprobs_mode",
+    "scheduling_policy", "limit_images", "mtp", "engine_kwargs", "ray_actor_max_concurrency",
+    "disable_log_stats", "profiler", "trace",
+    # These concern the transfer of weights, or the trainer.
+    "checkpoint_engine.backend", "checkpoint_engine.update_weights_bucket_megabytes",
+    "checkpoint_engine.engine_kwargs", "checkpoint_engine.custom_backend_module",
+    "free_cache_engine", "enable_sleep_mode", "multi_stage_wake_up", "layered_summon",
+    "layer_name_map", "calculate_log_probs", "log_prob_micro_batch_size",
+    "log_prob_micro_batch_size_per_gpu", "log_prob_use_dynamic_bsz",
+    "log_prob_max_token_len_per_gpu", "custom",
+    # These describe verl's agent loops, which the agent replaces.
+    "multi_turn", "agent.default_agent_loop", "agent.agent_loop_config_path",
+    # With vLLM, verl's own rollouts ignore these too.
+    "do_sample", "val_kwargs.do_sample", "repetition_penalty", "over_sample_rate",
+    "skip_tokenizer_init",
+)  # fmt: skip
 Generations = Literal["finish", "abort"]  # verl would abort the frozen ones
 
 
@@ -79,9 +110,14 @@ class Settings:
     pause_timeout_s: Duration
 
     @classmethod
-    def of(cls, config: Mapping[str, Any], options: Mapping[str, Any]) -> Settings:
-        """Read verl's `config`, whose section `quiesce` is `options`. Raises ValueError."""
-        _check_supported(config)
+    def of(
+        cls, config: Mapping[str, Any], options: Mapping[str, Any], defaults: Mapping[str, Any]
+    ) -> Settings:
+        """Read verl's `config`, whose section `quiesce` is `options`. Raises ValueError.
+
+        `defaults` is the section `rollout` as it would be if the user had changed nothing in it.
+        """
+        _check_supported(config, defaults)
         _check_names(options)
         failed_reward = options.get("failed_reward")
         if failed_reward is not None and finite(failed_reward) is None:
@@ -107,8 +143,7 @@ class Settings:
             **{name: value for name, value in options.items() if name not in _OWN},
             **({"fresh_rollouts": False} if fresh_rollouts is False else {}),
             "sampling": _sampling(rollout),
-            # verl resets the prefix caches itself, and its servers have no route for that.
-            "policy_options": {"reset_cache": False, **options.get("policy_options", {})},
+            "policy_options": _policy_options(rollout, options.get("policy_options", {})),
         }
         recipe = [job_options["sampling"], *(_get(config, path) for path in _RECIPE)]
         if options.get("max_turns"):  # Without it, the groups of earlier releases still fit.
@@ -140,14 +175,23 @@ class Settings:
                 path.parent.mkdir(parents=True, exist_ok=True)
 
 
-def warn_if_untested(release: str) -> None:
+def check_release(release: str) -> None:
+    """Raise ValueError if this release of verl is too old, and warn if it is untested."""
+    if _minor_release(release) < _minor_release(TESTED_RELEASE):
+        raise ValueError(
+            f"quiesce.verl cannot run on verl {release}. Install verl=={TESTED_RELEASE}."
+        )
     if release != TESTED_RELEASE:
         log.warning(
             "quiesce.verl is tested with verl %s, and this is %s. It relies on private methods of "
-            "verl's trainer, and would ignore newer rollout settings. Install verl==%s, or compare "
-            "a few steps with verl's own agent loop.",
+            "verl's trainer, and on the defaults of its rollout settings. Install verl==%s, or "
+            "compare a few steps with verl's own agent loop.",
             *(TESTED_RELEASE, release, TESTED_RELEASE),
         )
+
+
+def _minor_release(release: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", release)[:2]]
 
 
 def _get(config: Any, path: str) -> Any:
@@ -161,6 +205,32 @@ def _sampling(section: Mapping[str, Any]) -> Parameters:
     return checked_sampling({**NEUTRAL, **{name: section[name] for name in GREEDY}})
 
 
+def _policy_options(rollout: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
+    # verl resets the prefix caches itself, and its servers have no route for that.
+    options = {"reset_cache": False, **own}
+    if rollout.get("external_kv_cache_invalidation") == "salt":
+        # verl then keeps the external KV store, and salts only its own calls. The store may outlive
+        # this start and serve other runs, where the same version stands for other weights.
+        salt = {"cache_salt": f"{secrets.token_hex(16)}:{{version}}"}
+        options["versioned_fields"] = {**(own.get("versioned_fields") or {}), **salt}
+    return options
+
+
+def _unknown_changes(
+    section: Mapping[str, Any], defaults: Mapping[str, Any], prefix: str = ""
+) -> Iterator[tuple[str, Any]]:
+    """Yield the path and the default of each changed rollout setting that is not in `_KNOWN`."""
+    for name, value in section.items():
+        path = f"{prefix}{name}"
+        default = defaults.get(name)
+        if path in _KNOWN or value == default:
+            continue
+        if isinstance(value, Mapping) and isinstance(default, Mapping):
+            yield from _unknown_changes(value, default, f"{path}.")
+        else:
+            yield path, default
+
+
 def _check_names(options: Mapping[str, Any]) -> None:
     if not options.get("agent"):
         raise ValueError("quiesce needs an agent. Add the setting +quiesce.agent=module:function.")
@@ -172,8 +242,8 @@ def _check_names(options: Mapping[str, Any]) -> None:
             raise ValueError(f"There is no setting quiesce.{name}. Use {', '.join(known)}.")
 
 
-def _check_supported(config: Mapping[str, Any]) -> None:
-    """Raise ValueError with every setting under which a job would give wrong rows, or none."""
+def _check_supported(config: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:
+    """Raise ValueError with every setting under which a job might give wrong rows, or none."""
 
     def get(path: str) -> Any:
         return _get(config, path)
@@ -187,10 +257,6 @@ def _check_supported(config: Mapping[str, Any]) -> None:
     has_own_tokenizer = get(f"{MODEL}.tokenizer_path") not in (None, get(f"{MODEL}.path"))
     refusals = [
         (
-            not get("trainer.use_v1"),
-            "The legacy trainer is not supported. Set trainer.use_v1=true.",
-        ),
-        (
             mode not in MODES,
             f"It is unknown when the mode {mode} changes the weights. Set trainer.v1.trainer_mode "
             f"to one of {', '.join(MODES)}.",
@@ -200,9 +266,9 @@ def _check_supported(config: Mapping[str, Any]) -> None:
             f"Only verl's vLLM servers are supported. Set {ROLLOUT}.name=vllm.",
         ),
         (
-            get(f"{ROLLOUT}.disaggregation.enabled"),
-            "HTTP calls do not pass from prefill to decode servers. Turn "
-            f"{ROLLOUT}.disaggregation.enabled off.",
+            get(f"{ROLLOUT}.external_kv_cache_invalidation") not in ("reset", "salt"),
+            "HTTP calls might read the KV cache of older weights. Set "
+            f"{ROLLOUT}.external_kv_cache_invalidation to reset or salt.",
         ),
         (
             mode == "separate_async"
@@ -236,22 +302,6 @@ def _check_supported(config: Mapping[str, Any]) -> None:
             f"{VLLM}.served_model_name the same name, without a slash.",
         ),
         (
-            get(f"{ROLLOUT}.ignore_eos"),
-            f"HTTP calls would still stop at the end of a reply. Turn {ROLLOUT}.ignore_eos off.",
-        ),
-        (
-            get(f"{ROLLOUT}.full_determinism"),
-            f"HTTP calls get no seed and no fixed server. Turn {ROLLOUT}.full_determinism off.",
-        ),
-        (
-            get(f"{ROLLOUT}.topk_log_probs"),
-            f"The rows have only the sampled tokens' logprobs. Set {ROLLOUT}.topk_log_probs=0.",
-        ),
-        (
-            get(f"{ROLLOUT}.enable_rollout_routing_replay"),
-            f"The rows have no routed experts. Turn {ROLLOUT}.enable_rollout_routing_replay off.",
-        ),
-        (
             get("reward.reward_model.enable")
             and not get("reward.reward_model.enable_resource_pool"),
             "A colocated reward model would replace the agent's rewards, and put the servers to "
@@ -262,5 +312,11 @@ def _check_supported(config: Mapping[str, Any]) -> None:
             "A teacher scores only the last sequence of a rollout. Turn distillation.enabled off.",
         ),
     ]
-    if reasons := [reason for applies, reason in refusals if applies]:
+    reasons = [reason for applies, reason in refusals if applies]
+    reasons += [
+        f"The job's HTTP calls and rows are not known to honour {ROLLOUT}.{path}. Leave it at its "
+        f"default, which is {default!r:.80}."
+        for path, default in _unknown_changes(get(ROLLOUT), defaults)
+    ]
+    if reasons:
         raise ValueError("\n".join(["quiesce.verl cannot run with these settings.", *reasons]))
