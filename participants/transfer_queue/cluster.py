@@ -9,6 +9,7 @@ counted first.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from importlib.metadata import version
 from typing import Any
@@ -107,10 +108,11 @@ def stop(plane: TransferQueuePlane) -> None:
     one. To leave TransferQueue running for other processes, call `plane.close()` instead.
     """
     plane.close()
-    tq.close()  # If another process started TransferQueue, this stops only its controller.
+    tq.close()  # This stops the actors only if this process has started them.
     for actor in ray.util.list_named_actors(all_namespaces=True):
-        if actor["name"].startswith(_UNIT):
-            ray.kill(ray.get_actor(actor["name"], namespace=actor["namespace"]))
+        if actor["name"].startswith(_UNIT) or actor == {"name": _ACTOR, "namespace": _NAMESPACE}:
+            with contextlib.suppress(ValueError):  # It has just ended.
+                ray.kill(ray.get_actor(actor["name"], namespace=actor["namespace"]))
 
 
 def _init_ray(**where: Any) -> None:
