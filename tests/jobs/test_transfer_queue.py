@@ -26,6 +26,7 @@ HISTORY_COLUMNS = (
     "restored_at",
     "recovered_at",
     "regenerated_at",
+    "ran_again_at",
     "attempts",
     "clock_lag_s",
 )

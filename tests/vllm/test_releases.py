@@ -254,7 +254,12 @@ async def test_a_pause_by_the_trainer_loses_no_turn(*, tmp_path, family, url, vl
             await post(vllm, "/resume")
         rollouts = [rollout for [rollout] in await playing]
         counts = await counts_of(job)
-    assert turns.stat().st_size == len(tasks)
+    # Without token mode, an agent that has read some of an aborted stream is replayed up to it.
+    is_replayed = when == "in a reply" and not (mode == "auto" and has_token_mode())
+    assert turns.stat().st_size <= len(tasks) + is_replayed * sum(stream for _, stream in WAYS)
+    for rollout in rollouts:
+        assert (rollout.turns, rollout.row["attempts"]) == (2, 1)
+        assert 0 not in rollout.row["regenerated_at"]
     is_whole = [rollout.result["text"] == text for rollout in rollouts]
     assert dict(zip(WAYS, is_whole, strict=True)) == dict.fromkeys(WAYS, True)
     if mode == "auto" and has_token_mode():
