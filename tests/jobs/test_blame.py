@@ -22,6 +22,8 @@ from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import finish, python
 from tests.jobs.timed_agents import gives_up_on_model, scores_late_reply
 
+pytestmark = pytest.mark.sampled(20)
+
 AGENTS = scoring_agents.__name__
 PROBE = "Say OK."
 # For a tool that is down for one probe, since a probe that fails during a save is repeated.

@@ -11,6 +11,8 @@ from quiesce.object_store import BucketStore
 from quiesce.storage.folder.store import FolderStore
 from tests.jobs.support import options, tasks_of
 
+pytestmark = pytest.mark.sampled(10)
+
 TASKS = tasks_of(0, 8, turns=1)
 
 

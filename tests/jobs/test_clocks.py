@@ -11,6 +11,8 @@ from tests.jobs.model import until
 from tests.jobs.run_folder import Folder
 from tests.jobs.timed_agents import AWAITED, BLOCKING, CALLERS, LIMIT_S
 
+pytestmark = pytest.mark.sampled(8)
+
 PAUSE_S = 2 * LIMIT_S
 
 

@@ -19,6 +19,8 @@ from tests.jobs.model import reply_to, wait_until
 from tests.jobs.run_folder import Folder
 from tests.jobs.support import finish, python
 
+pytestmark = pytest.mark.sampled(8)
+
 AGENT = """
 import asyncio, datetime, itertools, os, subprocess, time, uuid
 import httpx, quiesce.gym

@@ -19,6 +19,8 @@ from tests.jobs.model import reply_to, until, wait_until
 from tests.jobs.run_folder import Folder
 from tests.jobs.support import descendants, finish, python, wait_until_gone
 
+pytestmark = pytest.mark.sampled(4)
+
 AGENT = f"{agents.__name__}:agent"
 
 

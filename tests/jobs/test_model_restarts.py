@@ -16,6 +16,8 @@ from tests.jobs import weights_server
 from tests.jobs.model import until, wait_until
 from tests.jobs.support import descendants
 
+pytestmark = pytest.mark.sampled(10)
+
 STEP = 5  # of the checkpoint that each job starts from
 
 

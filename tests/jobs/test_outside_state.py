@@ -11,6 +11,8 @@ from tests.jobs import outside_agents as outside
 from tests.jobs.model import wait_until
 from tests.jobs.support import descendants, finish, python, wait_until_gone
 
+pytestmark = pytest.mark.sampled(5)
+
 
 @pytest.fixture
 async def crash(model, tmp_path):

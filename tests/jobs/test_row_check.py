@@ -14,6 +14,8 @@ from quiesce.gym import Outage
 from tests.jobs import agents
 from tests.jobs.support import options
 
+pytestmark = pytest.mark.sampled(10)
+
 
 async def agent(task, model):
     """Call each model of the task once. Then fail, or return the task's reward."""

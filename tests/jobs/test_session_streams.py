@@ -15,6 +15,8 @@ from tests.jobs.model import served, until
 from tests.jobs.streaming_tools import count, playing, reads_ticks, ticker
 from tests.jobs.support import descendants, python
 
+pytestmark = pytest.mark.sampled(5)
+
 LONG = list(range(1, 15))
 # What the tool does, the agent's limits, and what the agent hears.
 CASES = {

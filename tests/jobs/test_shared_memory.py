@@ -15,6 +15,8 @@ from tests.jobs.model import Model, reply_to, until, wait_until
 from tests.jobs.sharing_agents import SIZE
 from tests.jobs.support import descendants, finish, python, saved_turns
 
+pytestmark = pytest.mark.sampled(14)
+
 ASYNC_WAYS = ["event", "barrier", "condition", "queue", "polling", "leader"]
 WAYS = [*ASYNC_WAYS, "thread_event", "thread_barrier", "thread_queue", "thread_polling"]
 

@@ -25,6 +25,8 @@ from tests.jobs.run_folder import Folder
 from tests.jobs.start_over_agents import BUSY_S, JUDGE, SIZE
 from tests.jobs.support import descendants
 
+pytestmark = pytest.mark.sampled(8)
+
 
 def controller_of(job):
     return job._running.source.rl

@@ -18,6 +18,8 @@ from tests.jobs.agents import client
 from tests.jobs.drilled_agents import _request
 from tests.jobs.model import served, until
 
+pytestmark = pytest.mark.sampled(6)
+
 LIMIT_S = 4.0
 RESPONSES = ("whole", "empty", "silent stream", "busy stream")
 LIMITS = ("read", "total", "none")

@@ -38,6 +38,8 @@ from tests.jobs.model import until
 from tests.jobs.shared_agents import Paused
 from tests.jobs.support import descendants, tasks_of
 
+pytestmark = pytest.mark.sampled(24)
+
 
 @pytest.mark.parametrize("has_codec", [False, True])
 async def test_a_session_catches_up_with_its_logged_journal(model, tmp_path, has_codec):
