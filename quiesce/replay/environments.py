@@ -65,7 +65,7 @@ class SavedState(msgspec.Struct, frozen=True, omit_defaults=True):
         folder: The run's temporary folder, if the state has files in it or names it.
         files: The changes of those files, which `FileHistory` encodes.
         trees: The entries of that folder that are restored whole.
-        has_effects: As in `EnvironmentCall`. A state that was saved without this field may have.
+        has_effects: As in `EnvironmentCall`. It is assumed for a state saved without this field.
     """
 
     delta: bytes | None = None
@@ -174,7 +174,7 @@ class Environment:
         self.is_closed = False
         self.is_slow_to_export = False
         self.has_drawn_ids = False
-        self.has_effects = False  # whether one of its saved calls has
+        self.has_effects = False  # whether one of its saved calls has had effects
         self.may_have_old_time = False  # whether a load may have replaced a reading of a clock
         self.has_shared = False  # whether its last export names objects of other code
         self._unloaded_states = 0

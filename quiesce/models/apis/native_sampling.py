@@ -31,7 +31,7 @@ class NativeSampling:
     def with_sampling(
         self, request: Mapping[str, Any], sampling: Parameters, renamed: Renamed
     ) -> tuple[dict[str, Any], Parameters]:
-        """Do as `ModelApi.with_sampling` does."""
+        """Return the fields that set `sampling` in a request, and all parameters it then has."""
         field = _spelling_in(request, self.fields)
         own = mapping(request.get(field))
         names = {name: _spelling_in(own, self.names[name]) for name in self.names}

@@ -52,7 +52,10 @@ def install() -> None:
 
 
 def _patch_litellm(transport: ModuleType) -> None:
-    """Make LiteLLM send through httpx. It sends Messages calls from Rust, where none is seen."""
+    """Make LiteLLM send through httpx. It sends Messages calls from Rust, where none is seen.
+
+    This also holds outside a run, because the calls of tools must wait for a weight update too.
+    """
     if hasattr(transport, "sends_through_python"):
         replace((transport, "sends_through_python", lambda _: lambda *_, **__: True))
 
