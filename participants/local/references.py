@@ -318,6 +318,44 @@ def names_below(
     return {number: (*start, *keys) for number, (start, *keys) in names.items()}
 
 
+def replace_below(root: Any, replacements: Mapping[int, Any], stops: Collection[int]) -> None:
+    """Replace the objects of these ids wherever the root leads to them without passing a stop.
+
+    Raises:
+        TypeError: One of them is a part of something that can be neither changed nor rebuilt.
+    """
+    result = dict(replacements)  # by id, what takes the place of each object that has been met
+    met = []  # The references keep the ids unique.
+    pending = [root]
+
+    def replaced(obj: Any) -> Any:
+        if id(obj) in stops or id(obj) in result:
+            return result.get(id(obj), obj)
+        met.append(obj)
+        result[id(obj)] = obj
+        if isinstance(obj, _METHODS):
+            if (owner := replaced(obj.__self__)) is not obj.__self__:
+                result[id(obj)] = getattr(owner, obj.__name__)
+        elif type(obj) is tuple:
+            if any(map(operator.is_not, items := tuple(map(replaced, obj)), obj)):
+                result[id(obj)] = items
+        else:
+            pending.append(obj)
+        return result[id(obj)]
+
+    for obj in pending:
+        for key, part in _parts(obj, with_code=False).items():
+            if (new := replaced(part)) is not part:
+                is_attribute = key in attributes(obj)
+                (object.__setattr__ if is_attribute else _set_item)(obj, key, new)
+
+
+def _set_item(obj: Any, key: Any, value: Any) -> None:
+    if type(key) is tuple:  # `_parts` numbers the items of a dict that has objects as keys.
+        raise TypeError("the keys of a dict cannot be replaced")
+    obj[key] = value
+
+
 @functools.lru_cache(256)
 def _links_in_code(_kind: type) -> dict[int, _Link]:
     return {}

@@ -191,6 +191,8 @@ class EnvironmentCall(StepCall):
     Attributes:
         overlaps_own: Whether another call of its object was open at some time during it.
         overlaps_any: The same for any checkpointed object of its run.
+        ordinal: How many calls its object has had before it.
+        shared_arguments: What `BorrowedObjects.shared` has returned before it.
         has_drawn_ids: Whether it has drawn a value that would be another if it ran again.
         has_read_clock: Whether the user's code has read a clock while the method was executing.
         has_effects: Whether it has used a process or a connection, or changed a file of the host.
@@ -232,7 +234,8 @@ class EnvironmentCall(StepCall):
         self._took_s = 0.0
         self._id_seed = ""
         self._id_numbers = itertools.count()
-        self._is_first = not environment.calls
+        self.ordinal = environment.calls
+        self.shared_arguments: dict[str, list[Any]] = {}
         environment.calls += 1
         self.overlaps_own = self.overlaps_any = False
         for other in list(run.environments.open_calls):
@@ -248,6 +251,7 @@ class EnvironmentCall(StepCall):
     def close(self) -> None:
         self.run.environments.open_calls.discard(self)
         self.own = self._bound = None  # They may refer to parts of the state.
+        self.shared_arguments = {}
 
     # -- the three kinds of caller ---------------------------------------------------------------
 
@@ -338,6 +342,7 @@ class EnvironmentCall(StepCall):
     def _note_state_before(self) -> None:
         try:
             self._files_before = stamps_before(self.run.temporary_files.roots())
+            self.shared_arguments = self.environment.borrowed.shared()
             self._given = Given(
                 self._passed_in(), self.environment.target, self._arguments.max_objects
             )
@@ -347,7 +352,7 @@ class EnvironmentCall(StepCall):
             self._why_unsaved = f"it cannot be read ({described(error)})"
 
     def _passed_in(self) -> dict[str, object]:
-        return {**self.environment.shared_arguments, **self._arguments.values}
+        return {**self.shared_arguments, **self._arguments.values}
 
     async def _work(self) -> Reply | Failure:
         """Call the method. Its outcome is encoded later, in `finish`."""
@@ -446,9 +451,7 @@ class EnvironmentCall(StepCall):
     def _can_repeat(self) -> bool:
         """Whether the call has depended only on what a replay gives it again."""
         is_outside = self.environment.attaches or self.has_effects or self._key
-        # A load by the user's hooks copies what the object shares with the agent.
-        follows_hooks = self.environment.has_hooks and not self._is_first
-        return not (is_outside or follows_hooks or self.overlaps_own)
+        return not (is_outside or self.overlaps_own)
 
     async def _off_loop(self, work: Callable[[], Any]) -> Any:
         if inspect.iscoroutinefunction(self._bound):
@@ -578,7 +581,7 @@ class EnvironmentCall(StepCall):
             environment.run_again(OLD_TIME)
         try:
             with environment.executing():
-                restored = environment.restore(saved, self._arguments.values)
+                restored = environment.restore(saved, self.ordinal, self._arguments.values)
                 ending = restored or step_values.ending_of(outcome)
         except Exception as error:  # noqa: BLE001  # user classes may raise anything
             environment.warn_of_load(error)

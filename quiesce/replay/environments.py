@@ -20,6 +20,7 @@ from typing import Any, Literal, NoReturn
 import msgspec
 
 from quiesce.participants.local import libraries, pickles, references, sharing
+from quiesce.participants.local.borrowing import BorrowedObjects
 from quiesce.participants.local.pickles import Holder
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.sessions import Declaration
@@ -65,6 +66,7 @@ class SavedState(msgspec.Struct, frozen=True, omit_defaults=True):
         folder: The run's temporary folder, if the state has files in it or names it.
         files: The changes of those files, which `FileHistory` encodes.
         trees: The entries of that folder that are restored whole.
+        links: Where a state that hooks have saved has `BorrowedObjects`.
         has_effects: As in `EnvironmentCall`. It is assumed for a state saved without this field.
     """
 
@@ -80,6 +82,7 @@ class SavedState(msgspec.Struct, frozen=True, omit_defaults=True):
     trees: Sequence[str] = ()
     has_read_clock: bool = False
     has_effects: bool = True
+    links: bytes | None = None
 
     def as_header(self) -> tuple[str, str]:
         return STATE_HEADER, base64.b64encode(msgspec.msgpack.encode(self)).decode()
@@ -133,7 +136,7 @@ class Origin(msgspec.Struct, frozen=True):
         digest: That of its constructor's arguments.
         make: Makes another one like it.
         shares_arguments: Whether that one would refer to objects that this one uses too.
-        arguments: Those of the constructor, if a load would not keep them shared with the agent.
+        arguments: Those of the constructor, if the user's own hooks save the object.
     """
 
     digest: str = ""
@@ -178,7 +181,8 @@ class Environment:
         self.may_have_old_time = False  # whether a load may have replaced a reading of a clock
         self.has_shared = False  # whether its last export names objects of other code
         self._unloaded_states = 0
-        self.origin = origin
+        self.origin = msgspec.structs.replace(origin, arguments={})  # They would look shared.
+        self.borrowed = BorrowedObjects(state.holder, origin.arguments)
         self._pickle = b""
         self._plain = b""  # It shows whether a call has changed the state.
         self._saved = SavedState()
@@ -200,12 +204,6 @@ class Environment:
     def is_executing(self) -> bool:
         """Whether one of its methods or hooks is running, whose own calls are part of it."""
         return bool(self._executing)
-
-    @functools.cached_property
-    def shared_arguments(self) -> dict[str, list[Any]]:
-        """The parts of its constructor's arguments that a load would separate from other code."""
-        arguments = self.origin.arguments
-        return sharing.shared_parts(self.target, arguments) if arguments else {}
 
     @property
     def _is_in_copied_job(self) -> bool:
@@ -283,7 +281,10 @@ class Environment:
         reply = None
         if id(self.target) in in_reply and not export.has_reply:
             reply = pickles.dumps(ending.value, self.state.holder.outside())
-        if any(key in export.data or key in (reply or b"") for key in keys):
+        links = None
+        if self.has_hooks:
+            links = self.borrowed.export(call.ordinal, arguments, call.shared_arguments)
+        if any(key in (part or b"") for key in keys for part in (export.data, reply, links)):
             raise Untrusted("its state contains a key")
         files = self.run.temporary_files
         found = listing(files.roots())
@@ -319,6 +320,7 @@ class Environment:
             trees=trees,
             has_read_clock=call.has_read_clock,
             has_effects=call.has_effects,
+            links=links,
         )
 
     # -- restoring -------------------------------------------------------------------------------
@@ -347,7 +349,7 @@ class Environment:
         self._pickle = binary_deltas.decode(saved.delta or b"", self._pickle)
         self._plain = self.state.holder.export()
 
-    def restore(self, saved: SavedState, arguments: Mapping[str, Any]) -> Ending | None:
+    def restore(self, saved: SavedState, call: int, arguments: Mapping[str, Any]) -> Ending | None:
         """Take the state that a saved call has left, and return its ending if the state has it."""
         self.replayed_calls += 1
         self.is_closed = saved.is_closed
@@ -365,6 +367,8 @@ class Environment:
         if saved.delta is None and not saved.is_gone:
             return None
         self._saved = saved
+        if saved.links:
+            self.borrowed.skip_call(call, arguments, saved.links)
         if saved.delta is not None:
             self._pickle = binary_deltas.decode(saved.delta, self._pickle)
         reply = None
@@ -388,6 +392,8 @@ class Environment:
             self._retain_temporary_folders()
         export = Export(self._pickle, saved.fingerprint, saved.has_reply)
         reply = self.state.restore(export, arguments)
+        if saved.links:
+            self.borrowed.put_back(saved.links)
         if not self.has_hooks:
             self._plain = self.state.holder.export()
         if self.attaches:

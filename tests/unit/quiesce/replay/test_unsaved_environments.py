@@ -192,39 +192,6 @@ def test_plain_calls_do_not_find_what_a_lost_run_has_named_after_a_saved_id(tmp_
     assert Crashes(tmp_path, agent, (0.5 + is_logged) * MODEL_S, kind=None).reply.result == "x"
 
 
-@checkpointed("act", complete=True)
-class WithHooks:
-    def __init__(self, notes):
-        self.notes = notes
-        self.turn = 0
-
-    def __getstate__(self):
-        return dict(vars(self))
-
-    def __setstate__(self, state):
-        vars(self).update(state)
-
-    def act(self):
-        self.turn += 1
-        if self.turn > 1:
-            self.notes.append(self.turn)
-
-
-def test_a_repeated_call_changes_the_agents_object_and_not_a_copy_from_a_hook(tmp_path):
-    async def agent(http, _):
-        notes = []
-        game = WithHooks(notes)
-        for turn in range(3):
-            game.act()
-            await chat(http, turn)
-        return notes
-
-    played = Crashes(tmp_path, agent, 1.5 * MODEL_S, kind=None)
-
-    assert played.reply.result == [2, 3]
-    assert played.prompts == ["0", "1", "2"]
-
-
 @pytest.mark.parametrize("crashes_s", [[2.5 * MODEL_S], [0.5 * MODEL_S, 2 * MODEL_S]])
 def test_plain_calls_do_not_add_twice_to_a_file_that_a_saved_call_has_emptied(tmp_path, crashes_s):
     path = tmp_path / "moves"
