@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, cast
 
 from quiesce.participants.controller.marks import MARKS, marks_of
-from quiesce.participants.controller.trajectory import Trajectory, trajectories
+from quiesce.participants.controller.trajectory import CompactTrajectory, compact_trajectories
 from quiesce.participants.data_plane.packed import PROMPT, PackedRow, as_tokens
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.data_plane.tokens import TokenSpans
@@ -47,12 +48,15 @@ class HasRow(Protocol):
 class _Sequence(NamedTuple):
     """One token sequence of a batch, with the index and reward of its training row."""
 
-    tokens: dict[str, Array]
-    length: int
-    prompt_length: int
+    tokens: CompactTrajectory
     row_index: int
     reward: float
     marks: dict[str, bool]
+    call_marks: dict[str, list[bool]]  # those of `_PER_CALL` that any call has
+
+    @property
+    def length(self) -> int:
+        return len(self.tokens.ids)
 
 
 def padded_batch(
@@ -88,16 +92,13 @@ def padded_batch(
             "leave out its row. Sequences are never truncated."
         )
     shape = len(sequences), width
-    batch = {name: np.full(shape, fill, kind) for name, (kind, fill) in _PER_TOKEN.items()}
-    batch["input_ids"][:] = pad_id
+    batch = _filled(shape, input_ids=pad_id)
     batch["attention_mask"] = np.zeros(shape, "int64")
     for line, sequence in enumerate(sequences):
-        columns = (
-            slice(0, sequence.length) if side == "right" else slice(width - sequence.length, width)
-        )
+        start = 0 if side == "right" else width - sequence.length
+        columns = slice(start, start + sequence.length)
         batch["attention_mask"][line, columns] = 1
-        for name in _PER_TOKEN:
-            batch[name][line, columns] = sequence.tokens.pop(name)
+        _write(sequence, {name: batch[name][line, columns] for name in _PER_TOKEN})
     return batch | _per_sequence(sequences)
 
 
@@ -117,15 +118,11 @@ def packed_batch(rows: Iterable[Row | HasRow], *, need_logprobs: bool = True) ->
         ValueError: A row cannot be trained on.
     """
     np, sequences = _import_numpy(), list(_sequences(rows, need_logprobs))
-    batch = {
-        name: np.concatenate(
-            [np.empty(0, kind), *(sequence.tokens.pop(name) for sequence in sequences)]
-        )
-        for name, (kind, _) in _PER_TOKEN.items()
-    }
-    batch["cu_seqlens"] = np.cumsum(
-        [0, *(sequence.length for sequence in sequences)], dtype="int32"
-    )
+    bounds = [0, *accumulate(sequence.length for sequence in sequences)]
+    batch = _filled(bounds[-1:])
+    for sequence, (start, stop) in zip(sequences, pairwise(bounds), strict=True):
+        _write(sequence, {name: batch[name][start:stop] for name in _PER_TOKEN})
+    batch["cu_seqlens"] = np.array(bounds, "int32")
     return batch | _per_sequence(sequences)
 
 
@@ -164,10 +161,9 @@ def _sequences(rows: Iterable[Row | HasRow], need_logprobs: bool) -> Iterator[_S
             )
         reward = _reward_of(item, row)
         marks = marks_of(row)
-        for trajectory in trajectories(row, need_logprobs=need_logprobs):
-            length = len(trajectory.prompt_ids) + len(trajectory.completion_ids)
-            tokens = _per_token(trajectory, length, row)
-            yield _Sequence(tokens, length, len(trajectory.prompt_ids), index, reward, marks)
+        call_marks = {name: list(row[name]) for name in _PER_CALL if any(row.get(name, ()))}
+        for tokens in compact_trajectories(row, need_logprobs=need_logprobs):
+            yield _Sequence(tokens, index, reward, marks, call_marks)
 
 
 def _reward_of(item: Row | HasRow, row: Row) -> float:
@@ -177,23 +173,37 @@ def _reward_of(item: Row | HasRow, row: Row) -> float:
     return float(row.get("reward", "nan"))
 
 
-def _per_token(trajectory: Trajectory, length: int, row: Row) -> dict[str, Array]:
-    """Return a trajectory's ids, mask, logprobs and so on, as arrays with one item per token."""
-    np, start = _import_numpy(), len(trajectory.prompt_ids)
-    tokens = {name: np.full(length, fill, kind) for name, (kind, fill) in _PER_TOKEN.items()}
-    tokens["position_ids"][:] = np.arange(length)
-    tokens["input_ids"][:start], tokens["input_ids"][start:] = (
-        trajectory.prompt_ids,
-        trajectory.completion_ids,
-    )
-    tokens["loss_mask"][start:], tokens["logprobs"][start:] = trajectory.mask, trajectory.logprobs
-    tokens["calls"][start:] = trajectory.calls
-    tokens["policy_versions"][start:] = trajectory.policy_versions or UNKNOWN_VERSION
-    is_sampled = tokens["loss_mask"] == 1
-    for name in _PER_CALL:
-        if any(of_calls := row.get(name, ())):
-            tokens[name][is_sampled] = np.array(of_calls, "bool")[tokens["calls"][is_sampled]]
-    return tokens
+def _filled(shape: Sequence[int], **fills: int) -> dict[str, Array]:
+    """Return the arrays of `_PER_TOKEN`, with their usual values or with these."""
+    np = _import_numpy()
+    batch = {}
+    for name, (kind, usual) in _PER_TOKEN.items():
+        fill = fills.get(name, usual)
+        # Zeros take no memory until they are written.
+        batch[name] = np.full(shape, fill, kind) if fill else np.zeros(shape, kind)
+    return batch
+
+
+def _write(sequence: _Sequence, views: dict[str, Array]) -> None:
+    """Write a sequence into its part of each of the arrays from `_filled`."""
+    np = _import_numpy()
+    views["input_ids"][:] = sequence.tokens.ids
+    views["position_ids"][:] = np.arange(sequence.length)
+    end = sequence.tokens.prompt_length
+    for segment in sequence.tokens.segments:
+        read = slice(end, end + segment.read)
+        end = read.stop + len(segment.mask)
+        sampled = slice(read.stop, end)
+        mask = np.frombuffer(segment.mask, "bool")
+        views["loss_mask"][sampled] = mask
+        views["logprobs"][sampled] = segment.logprobs
+        views["calls"][read.start : end] = segment.call
+        if segment.read_version is not None:
+            views["policy_versions"][read] = segment.read_version
+            views["policy_versions"][sampled] = segment.versions
+        for name, of_calls in sequence.call_marks.items():
+            if of_calls[segment.call]:
+                views[name][sampled] = mask
 
 
 def _per_sequence(sequences: list[_Sequence]) -> dict[str, Array]:
@@ -201,7 +211,7 @@ def _per_sequence(sequences: list[_Sequence]) -> dict[str, Array]:
     np = _import_numpy()
     return {
         "lengths": np.array([sequence.length for sequence in sequences], "int64"),
-        "prompt_lengths": np.array([sequence.prompt_length for sequence in sequences], "int64"),
+        "prompt_lengths": np.array([each.tokens.prompt_length for each in sequences], "int64"),
         "row_indices": np.array([sequence.row_index for sequence in sequences], "int64"),
         "rewards": np.array([sequence.reward for sequence in sequences], "float32"),
         **{

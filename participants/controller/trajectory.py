@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import json
 import math
+import operator
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import accumulate, islice, pairwise
+from itertools import accumulate, islice, pairwise, repeat
 from typing import Any
 
 from attrs import field, frozen
@@ -103,7 +105,7 @@ def _logprob_counts(
 
 
 def _versions(row: Row, ids: Sequence[Sequence[Sequence[int]]]) -> Iterator[int]:
-    """Yield, for each generated token of the row, the version of the weights that sampled it.
+    """Return, for each generated token of the row, the version of the weights that sampled it.
 
     `ids[call][choice]` is the list of token ids in one completion of one model call.
     """
@@ -112,8 +114,7 @@ def _versions(row: Row, ids: Sequence[Sequence[Sequence[int]]]) -> Iterator[int]
     else:
         lengths = (sum(map(len, choices)) for choices in ids)
         spans = zip(row.get("policy_version", ()), lengths, strict=False)
-    for version, length in spans:
-        yield from [int(version)] * length
+    return itertools.chain.from_iterable(repeat(int(version), length) for version, length in spans)
 
 
 def _to_list(value: Any) -> Any:
@@ -184,6 +185,57 @@ class Trajectory:
     routed_experts: list[Any] = field(factory=list, eq=False, repr=False)
 
 
+@frozen
+class Segment:
+    """The tokens that one generation adds to a sequence: those that it has read, then its own.
+
+    Attributes:
+        read: How many tokens it has read that no earlier generation has.
+        read_version: The version that those get, or None if the row has no versions.
+        logprobs: One for each of its own tokens, as in `Trajectory`. So are `mask` and `versions`.
+    """
+
+    call: int
+    read: int
+    read_version: int | None
+    logprobs: array[float]
+    mask: bytes
+    versions: array[int]
+
+
+@frozen
+class CompactTrajectory:
+    """A `Trajectory` without a Python object for each token. `ids` begins with the prompt."""
+
+    ids: Sequence[int]
+    prompt_length: int
+    segments: list[Segment]
+    images: list[int]
+    routed_experts: list[Any]
+
+    def expanded(self, row: Mapping[str, Any]) -> Trajectory:
+        logprobs, mask, versions, calls = list[float](), list[int](), list[int](), list[int]()
+        for segment in self.segments:
+            logprobs += itertools.chain(repeat(0.0, segment.read), segment.logprobs)
+            mask += bytes(segment.read) + segment.mask
+            calls += [segment.call] * (segment.read + len(segment.mask))
+            if segment.read_version is not None:
+                versions += itertools.chain(
+                    repeat(segment.read_version, segment.read), segment.versions
+                )
+        images = json.loads(row["images"]) if self.images else []
+        return Trajectory(
+            prompt_ids=list(self.ids[: self.prompt_length]),
+            completion_ids=list(self.ids[self.prompt_length :]),
+            logprobs=logprobs,
+            mask=mask,
+            policy_versions=versions,
+            calls=calls,
+            images=[images[index] for index in self.images],
+            routed_experts=self.routed_experts,
+        )
+
+
 def trajectories(row: Mapping[str, Any], *, need_logprobs: bool = True) -> list[Trajectory]:
     """Return the fewest sequences in which each sampled token is trained once, in its true context.
 
@@ -202,17 +254,22 @@ def trajectories(row: Mapping[str, Any], *, need_logprobs: bool = True) -> list[
     Raises:
         ValueError: The rollout has calls, but none of them can be trained on.
     """
+    return [each.expanded(row) for each in compact_trajectories(row, need_logprobs=need_logprobs)]
+
+
+def compact_trajectories(row: Mapping[str, Any], *, need_logprobs: bool) -> list[CompactTrajectory]:
+    """Return the sequences of `trajectories`, in the form from which batches are written."""
     if MASKED in row or not row["turns"]:
         return []
     chains = _chains(_usable_generations(row))
-    sequences = [_merge_chain(chain, row, need_logprobs=need_logprobs) for chain in chains]
+    sequences = [_merge_chain(each, row, need_logprobs=need_logprobs) for each in chains]
     if sequences and not len(row["logprobs"]) and need_logprobs:
         raise ValueError(
             f"{_rollout_name(row)}: the model server gave no logprobs. "
             "See docs/reference/model-servers.md, or pass "
             "need_logprobs=False if the trainer computes them"
         )
-    return [sequence for sequence in sequences if any(sequence.mask)]
+    return [sequence for sequence in sequences if any(1 in it.mask for it in sequence.segments)]
 
 
 def trajectory(row: Mapping[str, Any]) -> Trajectory:
@@ -230,7 +287,7 @@ def trajectory(row: Mapping[str, Any]) -> Trajectory:
                 f"{_rollout_name(row)}: call {after.call} does not continue the previous call's "
                 "tokens. Use trajectories(row), which returns several sequences."
             )
-    return _merge_chain(generations, row, need_logprobs=bool(len(row["logprobs"])))
+    return _merge_chain(generations, row, need_logprobs=bool(len(row["logprobs"]))).expanded(row)
 
 
 def _usable_generations(row: Mapping[str, Any]) -> list[CapturedChoice]:
@@ -292,39 +349,40 @@ def _extends(later: CapturedChoice, earlier: CapturedChoice) -> bool:
     )
 
 
-def _merge_chain(chain: Chain, row: Mapping[str, Any], *, need_logprobs: bool) -> Trajectory:
+def _merge_chain(
+    generations: Chain, row: Mapping[str, Any], *, need_logprobs: bool
+) -> CompactTrajectory:
     """Merge generations that extend one another into one sequence with a loss mask."""
-    start = end = len(chain[0].prompt_ids)
-    logprobs, mask, versions, calls = list[float](), list[int](), list[int](), list[int]()
-    for generation in chain:
-        written, ids = len(generation.prompt_ids) - end, generation.ids or []
-        reported = generation.logprobs or [NONFINITE_LOGPROB] * len(ids)
-        trained = [logprob > NONFINITE_LOGPROB or not need_logprobs for logprob in reported]
-        if not all(trained):
-            _warn_once("A sampled token has no finite logprob, so its mask is 0.")
-        absent = 0.0 if need_logprobs else math.nan
-        logprobs += [0.0] * written + [p if p > NONFINITE_LOGPROB else absent for p in reported]
-        mask += [0] * written + list(map(int, trained))
-        calls += [generation.call] * (written + len(ids))
+    prompt_length = end = len(generations[0].prompt_ids)
+    segments = []
+    for generation in generations:
+        logprobs = generation.logprobs or [NONFINITE_LOGPROB] * len(generation.ids or ())
+        mask = bytes(map(operator.gt, logprobs, repeat(NONFINITE_LOGPROB)))
+        if 0 in mask:
+            absent = 0.0 if need_logprobs else math.nan
+            logprobs = [p if p > NONFINITE_LOGPROB else absent for p in logprobs]
+            if need_logprobs:
+                _warn_once("A sampled token has no finite logprob, so its mask is 0.")
+            else:
+                mask = bytes([1]) * len(mask)
+        read_version = None
         if "policy_version" in row:
-            first = (
-                generation.versions[0]
-                if generation.versions
-                else int(row["policy_version"][generation.call])
-            )
-            versions += [first] * written + generation.versions
+            read_version = (generation.versions or [int(row["policy_version"][generation.call])])[0]
+        segment = Segment(
+            call=generation.call,
+            read=len(generation.prompt_ids) - end,
+            read_version=read_version,
+            logprobs=array("d", logprobs),
+            mask=mask,
+            versions=array("q", generation.versions),
+        )
+        segments.append(segment)
         end = _length(generation)
-    last, images = chain[-1], json.loads(row["images"]) if chain[-1].images else []
-    return Trajectory(
-        prompt_ids=list(last.prompt_ids[:start]),
-        completion_ids=[*last.prompt_ids[start:], *(last.ids or ())],
-        logprobs=logprobs,
-        mask=mask,
-        policy_versions=versions,
-        calls=calls,
-        images=[images[index] for index in last.images],
-        routed_experts=[generation.routed_experts for generation in chain],
-    )
+    last = generations[-1]
+    ids: Any = last.prompt_ids[:]  # This is a list or an array.
+    ids.extend(last.ids or ())
+    experts = [generation.routed_experts for generation in generations]
+    return CompactTrajectory(ids, prompt_length, segments, last.images, experts)
 
 
 def _rollout_name(row: Mapping[str, Any]) -> str:

@@ -1,6 +1,7 @@
 """Packed rows, rows of arrays and batches hold the same samples as plain rows."""
 
 import math
+import tracemalloc
 
 import numpy as np
 import pytest
@@ -142,3 +143,23 @@ def test_a_rollout_is_doubtful_if_its_tokens_or_its_reward_may_be_wrong(column, 
     row = {"rollout": "p0_g0", "result": "1", column: [2]}
     assert Rollout.of(row, {}).doubtful == is_doubtful
     assert marks_of(row)[column.removesuffix("_at")]
+
+
+@pytest.mark.parametrize("make_batch", [padded_batch, packed_batch])
+def test_a_batch_takes_little_memory_beyond_its_arrays(make_batch):
+    turns = [([7] * 2000, [8] * 50), *[([3] * 100, [8] * 50)] * 5]
+    calls, context = [], []
+    for read, sampled in turns:
+        calls.append(([*context, *read], sampled))
+        context = [*context, *read, *sampled]
+    rows = [packed.pack_row(row(*calls), PrefixTree())] * 200
+
+    tracemalloc.start()
+    try:
+        batch = make_batch(rows)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert batch["lengths"].tolist() == [len(context)] * 200
+    assert peak < 1.25 * sum(each.nbytes for each in batch.values())
