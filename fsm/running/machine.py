@@ -7,9 +7,10 @@ asynchronous one swallows outside cancellation and drops queued events.
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from functools import lru_cache
-from types import SimpleNamespace
 
+from transitions import Event, MachineError
 from transitions import Machine as _Machine
 
 from quiesce.fsm.tables.table import Row, StateTable
@@ -40,7 +41,7 @@ class Machine:
         self.table = table
         self.state = state or table.initial
         self.over = table.states[self.state].terminal
-        self._transitions = _transitions_of(table)
+        self._events = _events_of(table)
 
     @property
     def step(self) -> str | None:
@@ -49,31 +50,22 @@ class Machine:
 
     def fire(self, event: str) -> Row:
         """Take the transition for `event`, or raise `IllegalEvent` and change nothing."""
-        row = self._transitions.get((self.state, event))
-        if row is None:
-            raise IllegalEvent(self.table.name, self.state, event)
-        self.state = row.target
-        self.over = row.target in self.table.terminal
-        return row
+        source = self.state
+        try:
+            self._events[event].trigger(self)
+        except (KeyError, MachineError):
+            raise IllegalEvent(self.table.name, source, event) from None
+        self.over = self.state in self.table.terminal
+        return Row(source, event, self.state)
 
 
 @lru_cache
-def _transitions_of(table: StateTable) -> dict[tuple[str, str], Row]:
-    """Let the library take each transition once, and return the results by state and event.
-
-    Every callback of a rollout fires an event, and the library is too slow for that.
-    """
-    machine = _Machine(
+def _events_of(table: StateTable) -> Mapping[str, Event]:
+    """Return the library's events for a table. They keep no state, so all machines share them."""
+    return _Machine(
         None,
         states=list(table.states),
         initial=None,
         transitions=[[row.event, row.source, row.target] for row in table.rows()],
         auto_transitions=False,
-    )
-    taken = {}
-    for state in table.states:
-        for event in machine.get_triggers(state):
-            model = SimpleNamespace(state=state)
-            machine.events[event].trigger(model)
-            taken[state, event] = Row(state, event, model.state)
-    return taken
+    ).events
