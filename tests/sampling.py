@@ -84,7 +84,7 @@ NEAR_DEPENDENCIES = (
     "tests/integration/",  # uvicorn, starlette, httpx
     "tests/released/",  # files written by other versions
     "tests/security/test_bodies.py",  # starlette
-    "tests/security/test_heads.py",  # uvicorn, h11, httptools
+    "tests/security/test_heads.py",  # uvicorn, httptools
     "tests/security/test_requests.py",  # msgspec, cattrs
     "tests/security/test_tls.py",  # uvicorn, httpx
     "tests/unit/fsm/ports/",  # attrs, cattrs

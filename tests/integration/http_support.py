@@ -14,9 +14,9 @@ import uvicorn
 from quiesce.servers.http import header_limits
 
 PARSERS = {
-    "auto": header_limits.PROTOCOL,
-    "h11": header_limits.H11Heads,
-    "httptools": header_limits.HttptoolsHeads,
+    "auto": header_limits.LimitedProtocol,
+    "httptools": header_limits.LimitedProtocol,
+    "h11": "h11",  # as under a user's own uvicorn without httptools
 }
 
 

@@ -13,11 +13,9 @@ from uvicorn.server import ServerState
 from quiesce.checks import virtual_time
 from quiesce.participants.gym.protocol import wire
 from quiesce.servers.http import header_limits, limits
-from tests.integration.http_support import PARSERS
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: x\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
-BOTH = pytest.mark.parametrize("parser", ["h11", "httptools"])
 
 
 class Wire(asyncio.Transport):
@@ -45,6 +43,9 @@ class Wire(asyncio.Transport):
 
     def set_protocol(self, protocol: Any) -> None:
         self.protocol = protocol
+
+    def get_protocol(self) -> Any:
+        return self.protocol
 
     def pause_reading(self) -> None:
         pass
@@ -83,10 +84,12 @@ class WebSocket(asyncio.Protocol):
         self.heard += data
 
 
-def connected(parser: str, app: Any = long_answer) -> Wire:
-    config = header_limits.configuration(app, http=PARSERS[parser], lifespan="off", ws=WebSocket)
+def connected(app: Any = long_answer) -> Wire:
+    config = header_limits.configuration(app, lifespan="off", ws=WebSocket)
     config.load()
-    return Wire(PARSERS[parser](config=config, server_state=ServerState(), app_state={}))
+    return Wire(
+        header_limits.LimitedProtocol(config=config, server_state=ServerState(), app_state={})
+    )
 
 
 def at_once(data: bytes) -> list[bytes]:
@@ -107,12 +110,11 @@ def in_pieces(data: bytes) -> list[bytes]:
         b"a: b\r\n" * limits.HEAD_BYTES,
     ],
 )
-@BOTH
 def test_a_head_past_its_limits_is_431(
-    parser: str, lines: bytes, pieces: Callable[[bytes], list[bytes]], tried: Any
+    lines: bytes, pieces: Callable[[bytes], list[bytes]], tried: Any
 ) -> None:
     async def main() -> None:
-        connection = connected(parser)
+        connection = connected()
         for piece in pieces(REQUEST + lines + b"\r\n\r\n"):
             connection.say(piece)
         await asyncio.sleep(1.0)
@@ -123,14 +125,22 @@ def test_a_head_past_its_limits_is_431(
     virtual_time.run(main())
 
 
+def test_a_malformed_head_before_a_large_body_is_400() -> None:
+    async def main() -> None:
+        connection = connected()
+        connection.say(REQUEST + b"no colon\r\n\r\n" + b"x" * 2 * limits.HEAD_BYTES)
+        assert (connection.status, connection.closed) == (400, True)
+
+    virtual_time.run(main())
+
+
 @pytest.mark.tries("a head that never ends arriving")
-@BOTH
-def test_an_incomplete_head_times_out_with_408(parser: str, tried: Any) -> None:
+def test_an_incomplete_head_times_out_with_408(tried: Any) -> None:
     """More bytes of the head do not extend the timeout."""
 
     async def main() -> None:
         for more in ([], [b"x"]):
-            connection = connected(parser)
+            connection = connected()
             connection.say(REQUEST + b"a: ")
             await asyncio.sleep(limits.HEAD_TIMEOUT_S - 1)
             assert not connection.closed
@@ -143,10 +153,9 @@ def test_an_incomplete_head_times_out_with_408(parser: str, tried: Any) -> None:
     virtual_time.run(main())
 
 
-@BOTH
-def test_a_connection_that_sends_no_request_is_closed(parser: str) -> None:
+def test_a_connection_that_sends_no_request_is_closed() -> None:
     async def main() -> None:
-        connection = connected(parser)
+        connection = connected()
         await asyncio.sleep(limits.IDLE_TIMEOUT_S - 1)
         assert not connection.closed
         await asyncio.sleep(2)
@@ -156,15 +165,14 @@ def test_a_connection_that_sends_no_request_is_closed(parser: str) -> None:
 
 
 @pytest.mark.tries("a caller that falls silent")
-@BOTH
-def test_a_connection_is_closed_wherever_its_client_stops_sending(parser, tried):
+def test_a_connection_is_closed_wherever_its_client_stops_sending(tried):
     """uvicorn cancels its own timer on any byte, even one that does not begin a request."""
     sized = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n"
     pieces = [b"\r\n", REQUEST, POST, b"1\r\nx\r\n", b"0\r\n\r\n", sized, b"x"]
 
     async def main():
         for said in itertools.product(pieces, repeat=3):
-            connection = connected(parser, refusal)
+            connection = connected(refusal)
             for piece in said:
                 connection.say(piece)
                 await asyncio.sleep(1)
@@ -177,7 +185,7 @@ def test_a_connection_is_closed_wherever_its_client_stops_sending(parser, tried)
 
 def test_empty_lines_keep_no_connection_open():
     async def main():
-        connection = connected("httptools")
+        connection = connected()
         for _ in range(limits.IDLE_TIMEOUT_S + 1):
             connection.say(b"\r\n")
             await asyncio.sleep(1)
@@ -186,12 +194,11 @@ def test_empty_lines_keep_no_connection_open():
     virtual_time.run(main())
 
 
-@BOTH
-def test_each_head_has_its_own_timeout(parser):
+def test_each_head_has_its_own_timeout():
     """This holds even if a head begins in the same chunk in which the previous one ends."""
 
     async def main():
-        connection = connected(parser, refusal)
+        connection = connected(refusal)
         connection.say(REQUEST)
         for _ in range(3):
             await asyncio.sleep(limits.HEAD_TIMEOUT_S - 1)
@@ -204,12 +211,11 @@ def test_each_head_has_its_own_timeout(parser):
 
 @pytest.mark.tries("more than a body after its head")
 @pytest.mark.parametrize("more", [b"0\r\na: ", b"0\r\n" + b"a: b\r\n" * 9, b"1;a="])
-@BOTH
 def test_trailers_and_chunk_extensions_have_the_size_limit_of_a_head(
-    parser: str, more: bytes, tried: Any
+    more: bytes, tried: Any
 ) -> None:
     async def main() -> None:
-        connection = connected(parser)
+        connection = connected()
         connection.say(POST + more)
         sent = 0
         while not connection.closed and sent < 10 * limits.HEAD_BYTES:
@@ -222,18 +228,17 @@ def test_trailers_and_chunk_extensions_have_the_size_limit_of_a_head(
     virtual_time.run(main())
 
 
-@BOTH
-def test_a_slow_response_and_a_slow_body_have_no_time_limit(parser: str) -> None:
+def test_a_slow_response_and_a_slow_body_have_no_time_limit() -> None:
     """Timing out a slow body is left to the code that reads it."""
 
     async def main() -> None:
-        connection = connected(parser)
+        connection = connected()
         for piece in in_pieces(REQUEST + b"a: b\r\n" * (limits.HEADERS - 1) + b"\r\n"):
             connection.say(piece)
             await asyncio.sleep(1)
         await asyncio.sleep(4 * 3600 - limits.IDLE_TIMEOUT_S)
         assert connection.sent.endswith(b"done\r\n0\r\n\r\n")
-        connection = connected(parser)
+        connection = connected()
         connection.say(POST)
         for _ in range(100):
             connection.say(b"5\r\nhel")
@@ -251,10 +256,9 @@ def test_a_slow_response_and_a_slow_body_have_no_time_limit(parser: str) -> None
 
 
 @pytest.mark.parametrize("before", [b"", REQUEST + b"\r\n"])
-@BOTH
-def test_a_websocket_has_no_time_limit(parser: str, before: bytes) -> None:
+def test_a_websocket_has_no_time_limit(before: bytes) -> None:
     async def main() -> None:
-        connection = connected(parser, refusal)
+        connection = connected(refusal)
         if before:
             connection.say(before)
         await asyncio.sleep(1)
@@ -269,13 +273,12 @@ def test_a_websocket_has_no_time_limit(parser: str, before: bytes) -> None:
 
 
 @pytest.mark.tries("a body that goes on after the refusal")
-@BOTH
-def test_a_refused_client_cannot_keep_sending_forever(parser: str, tried: Any) -> None:
+def test_a_refused_client_cannot_keep_sending_forever(tried: Any) -> None:
     """It may finish an ordinary body, because otherwise it might not receive the refusal."""
 
     async def main() -> None:
         for ends in (True, False):
-            connection = connected(parser, refusal)
+            connection = connected(refusal)
             connection.say(POST)
             for _ in range(10 if ends else 100):
                 await asyncio.sleep(1)
@@ -291,11 +294,15 @@ def test_a_refused_client_cannot_keep_sending_forever(parser: str, tried: Any) -
     virtual_time.run(main())
 
 
-def test_a_uvicorn_with_different_parser_hooks_is_refused_at_startup() -> None:
-    """Otherwise the limits would silently stop applying."""
-    base = header_limits.PROTOCOL.__mro__[1]
-    with pytest.raises(ImportError, match=r"older uvicorn .* on_body"):
-        type("Heads", (base, asyncio.Protocol), {"on_body": None})
+@pytest.mark.parametrize("after", [b"", b"\0", REQUEST, REQUEST + b"\r\n"])
+def test_a_declined_upgrade_keeps_no_connection_open(after: bytes) -> None:
+    async def main() -> None:
+        connection = connected(refusal)
+        connection.say(REQUEST + b"Connection: Upgrade\r\nUpgrade: h2c\r\n\r\n" + after)
+        await asyncio.sleep(limits.IDLE_TIMEOUT_S + 1)
+        assert connection.closed
+
+    virtual_time.run(main())
 
 
 def test_a_line_break_before_the_next_head_gives_it_no_more_time() -> None:
@@ -303,7 +310,7 @@ def test_a_line_break_before_the_next_head_gives_it_no_more_time() -> None:
 
     async def main() -> None:
         for app, ends in ((refusal, True), (long_answer, False)):
-            connection = connected("httptools", app)
+            connection = connected(app)
             connection.say(REQUEST + b"\r\n")
             await asyncio.sleep(1)
             connection.say(b"\r\n")

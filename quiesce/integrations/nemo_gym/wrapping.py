@@ -225,14 +225,12 @@ def _checked(sessions: Iterable[str]) -> str | tuple[str, ...]:
 
 
 def _with_limits(protocol: Any) -> Any:
-    """Return quiesce's HTTP protocol, combined with NeMo Gym 0.7's own for TCP keepalive."""
-    from quiesce.servers.http.header_limits import PROTOCOL
+    """Return quiesce's HTTP protocol, around NeMo Gym 0.7's own for TCP keepalive."""
+    from quiesce.servers.http.header_limits import LimitedProtocol
 
     if not isinstance(protocol, functools.partial):
-        return PROTOCOL
-    theirs: Any = protocol.func
-    both = type(theirs.__name__, (PROTOCOL, theirs), {})
-    return functools.partial(both, *protocol.args, **protocol.keywords)
+        return LimitedProtocol
+    return functools.partial(LimitedProtocol, inner=protocol)
 
 
 def _wrap_outermost(app: Any, front: Callable[[App], App]) -> None:

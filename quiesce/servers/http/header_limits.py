@@ -1,33 +1,34 @@
 """Limits the size and duration of a request's head (its request line and headers).
 
-uvicorn's parsers accept heads of any size and wait forever for the rest of one, and at that point
-the caller has not been authenticated.
+uvicorn waits forever for the rest of a head, and before 1.0 it accepts one of any size. At that
+point the caller has not been authenticated.
 """
 
 from __future__ import annotations
 
 import asyncio
+import copy
+from collections.abc import Callable
 from http import HTTPStatus
 from itertools import chain
 from typing import Any, Literal
 
-import h11
+import httptools
 import uvicorn
 from starlette.responses import Response
-from uvicorn.protocols.http.h11_impl import H11Protocol
+from uvicorn.protocols.http.auto import AutoHTTPProtocol
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.servers.http import limits
 from quiesce.servers.http.asgi import App, json_response
 
 LONG_READ_BYTES = limits.MIB  # Each read of a long body takes several passes of the event loop.
-LONG_PIECE_BYTES = 1 << 16  # At this size, uvicorn stops reading until the app has the piece.
 
 
 def configuration(app: Any, **more: Any) -> uvicorn.Config:
     """Return the uvicorn configuration for our servers. `more` adds or overrides options."""
     defaults: dict[str, Any] = {
-        "http": PROTOCOL,
+        "http": LimitedProtocol,
         "log_config": None,  # Applying one would close every log file that the user has opened.
         "log_level": "warning",
         "access_log": False,
@@ -56,72 +57,115 @@ _TOO_SLOW = _refusal(
 )
 
 
-class _Limited(asyncio.Protocol):
-    """A mixin that enforces the limits in a uvicorn protocol, whose parser reports its progress.
+class LimitedProtocol(asyncio.Protocol):
+    """Passes a connection on to a protocol of uvicorn, and closes it if it exceeds a limit.
 
-    An ordinary request arrives in one piece, and needs no timer.
+    uvicorn does not tell which part of a request is arriving, so a parser of our own follows the
+    same bytes. The `on_` methods are its callbacks.
     """
 
-    transport: Any
-    cycle: Any  # the newest request whose head is complete
-    scope: Any
-    headers: Any
-    connections: Any  # the server's connections; after an upgrade, a WebSocket replaces this one
+    _transport: Any
 
-    def __init_subclass__(cls) -> None:
-        """Raise ImportError if this release of uvicorn lacks a method that is overridden."""
-        for name in vars(cls):
-            if not (name.startswith("__") or hasattr(super(), name)):
-                why = f"Its HTTP protocols have no {name}, so request limits cannot be enforced."
-                raise ImportError(f"Install an older uvicorn than {uvicorn.__version__}. {why}")
-
-    def __init__(self, *args: Any, **named: Any) -> None:
-        # the part of the request that is arriving
-        self._part: Literal["head", "body"] | None = None
+    def __init__(
+        self,
+        *,
+        config: uvicorn.Config,
+        inner: Callable[..., asyncio.Protocol] = AutoHTTPProtocol,
+        **named: Any,
+    ) -> None:
+        self._app: App = config.loaded_app
+        config = copy.copy(config)
+        config.loaded_app = self._serve
+        self._inner = inner(config=config, **named)
+        self._parser = httptools.HttpRequestParser(self)
+        self._parser.set_dangerous_leniencies(lenient_data_after_close=True)  # as in uvicorn
+        self._part: Literal["head", "body"] | None = None  # what is arriving
+        self._requests_begun = 0
+        self._requests_in_app = 0
         self._buffered_bytes = 0  # bytes that the parser has buffered until it gets more
         self._timer: asyncio.TimerHandle | None = None
         self._timed: object = None  # what the timer was set for
-        super().__init__(*args, **named)
-
-    @property
-    def app(self) -> App:
-        """The app, or a refusal if the head is too large. uvicorn reads this after each head."""
-        fits = len(self.headers) <= limits.HEADERS and (
-            self._buffered_bytes <= limits.HEAD_BYTES or self._size() <= limits.HEAD_BYTES
-        )
-        return self._app if fits else _TOO_LARGE
-
-    @app.setter
-    def app(self, app: App) -> None:
-        self._app = app
-
-    def _size(self) -> int:
-        """Return the size of the head alone, which may have arrived together with more data."""
-        target = self.scope["raw_path"] + self.scope["query_string"]
-        return len(target) + sum(map(len, chain.from_iterable(self.headers)))
 
     def connection_made(self, transport: Any) -> None:
-        super().connection_made(transport)
-        self._set_timer()  # for the first request
+        self._transport = transport
+        self._inner.connection_made(transport)
+        self._set_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._cancel_timer()
-        super().connection_lost(exc)
+        self._inner.connection_lost(exc)
+        del self._inner, self._parser  # Both refer back to this object.
 
-    def data_received(self, data: Any) -> None:
-        """Parse the data, and reject the request if its head has grown too large."""
+    def eof_received(self) -> bool | None:
+        return self._inner.eof_received()
+
+    def pause_writing(self) -> None:
+        self._inner.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._inner.resume_writing()
+
+    def data_received(self, data: bytes) -> None:
+        """Pass the data on, and reject the request if its head has grown too large."""
+        if self._part == "body" and len(data) == getattr(self._transport, "max_size", 0):
+            self._transport.max_size = LONG_READ_BYTES
         self._buffered_bytes += len(data)
-        if self._part == "body" and len(data) == getattr(self.transport, "max_size", 0):
-            self.transport.max_size = LONG_READ_BYTES
-        super().data_received(data)
-        if self._buffered_bytes > limits.HEAD_BYTES and not self.transport.is_closing():
+        is_valid = self._parse(data)
+        is_too_large = self._buffered_bytes > limits.HEAD_BYTES
+        # uvicorn reports malformed data. Since 1.0 it would report a large head as malformed too.
+        if not (is_valid and is_too_large):
+            self._inner.data_received(data)
+        if is_too_large and self._is_open():
             self._refuse(_TOO_LARGE)
-        self._set_timer()  # uvicorn cancels its own timer whenever a byte arrives
+        self._set_timer()
+
+    def _parse(self, data: bytes) -> bool:
+        """Feed the data to our parser, and return whether it is valid HTTP."""
+        rest = memoryview(data)
+        while rest:
+            try:
+                self._parser.feed_data(rest)
+                break
+            except httptools.HttpParserUpgrade as upgrade:  # uvicorn may decline it
+                rest = rest[upgrade.args[0] :]
+            except httptools.HttpParserError:
+                return False
+        return True
+
+    def on_message_begin(self) -> None:
+        self._requests_begun += 1
+        self._part = "head"
+
+    def on_headers_complete(self) -> None:
+        self._buffered_bytes = 0
+        self._part = "body"
+
+    def on_body(self, _body: bytes) -> None:
+        self._buffered_bytes = 0
+
+    def on_message_complete(self) -> None:
+        self._buffered_bytes = 0
+        self._part = None
+
+    async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        """Run the app, unless a head that has arrived in full is too large."""
+        app = _TOO_LARGE if scope["type"] == "http" and _is_too_large(scope) else self._app
+        self._requests_in_app += 1
+        self._set_timer()
+        try:
+            await app(scope, receive, send)
+        finally:
+            self._requests_in_app -= 1
+            self._set_timer()
+
+    def _is_open(self) -> bool:
+        """Return whether the connection is neither closed nor taken over by a WebSocket."""
+        return not self._transport.is_closing() and self._transport.get_protocol() is self
 
     def _set_timer(self) -> None:
         """Start the timer once for each part of a request. More bytes do not extend it."""
         timeout_s = self._timeout_s()
-        timed = self.cycle, self._part, timeout_s
+        timed = self._requests_begun, self._part, timeout_s
         if timed != self._timed:
             self._cancel_timer()
             self._timed = timed
@@ -130,14 +174,14 @@ class _Limited(asyncio.Protocol):
 
     def _timeout_s(self) -> float | None:
         """Return the client's time limit for what it has to send next, or None for no limit."""
-        if self.transport.is_closing() or self not in self.connections:
+        if not self._is_open():
             return None
         if self._part == "head":
             return limits.HEAD_TIMEOUT_S
-        if self.cycle is not None and not self.cycle.response_complete:
-            return None  # the app is working; uvicorn sets its own timer after the response
+        if self._requests_in_app:
+            return None
         # After an early response the client may finish its body, because many only start to read
-        # then.
+        # then. uvicorn's own idle timer is not enough, because any byte cancels it.
         return limits.HEAD_TIMEOUT_S if self._part == "body" else limits.IDLE_TIMEOUT_S
 
     def _cancel_timer(self) -> None:
@@ -150,71 +194,20 @@ class _Limited(asyncio.Protocol):
         if self._part == "head":
             self._refuse(_TOO_SLOW)
         else:  # there was no request, or all have had their response
-            self.transport.close()
+            self._transport.close()
 
     def _refuse(self, response: Response) -> None:
         """Send this error, unless another response is in progress, and close the connection."""
         self._cancel_timer()
-        if self.cycle is None or self.cycle.response_complete:  # never write into another response
-            self.transport.write(_as_sent(response))
-        self.transport.close()
+        if not self._requests_in_app:
+            self._transport.write(_as_sent(response))
+        self._transport.close()
 
 
-class H11Heads(_Limited, H11Protocol):
-    """uvicorn's h11 protocol, with limits on the size and arrival time of request headers."""
-
-    def __init__(self, *args: Any, **named: Any) -> None:
-        super().__init__(*args, **named)
-        self.conn = h11.Connection(h11.SERVER, limits.HEAD_BYTES)
-
-    def handle_events(self) -> None:
-        """Parse the buffered data, and note which part of a request is still arriving."""
-        super().handle_events()
-        state = self.conn.their_state
-        self._buffered_bytes = len(self.conn.trailing_data[0]) if state is h11.IDLE else 0
-        self._part = "body" if state is h11.SEND_BODY else "head" if self._buffered_bytes else None
-
-    def send_400_response(self, msg: str) -> None:
-        """Reject a malformed request, with a 431 if its head is too large."""
-        if len(self.conn.trailing_data[0]) > limits.HEAD_BYTES:
-            self._refuse(_TOO_LARGE)
-        elif self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
-            super().send_400_response(msg)
-        else:  # a response was already sent, and h11 raises on a second one
-            self.transport.close()
-
-
-PROTOCOL: type[asyncio.Protocol] = H11Heads
-
-try:
-    from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
-except ImportError:  # httptools is optional, and uvicorn is only slower without it
-    pass
-else:
-
-    class HttptoolsHeads(_Limited, HttpToolsProtocol):
-        def on_message_begin(self) -> None:
-            self._part = "head"
-            super().on_message_begin()
-
-        def on_headers_complete(self) -> None:
-            super().on_headers_complete()
-            self._buffered_bytes, self._part = 0, "body"
-
-        def on_body(self, body: bytes) -> None:
-            self._buffered_bytes = 0
-            # uvicorn would copy the piece into a bytearray and out again, whereas appending to b""
-            # copies nothing. With many small chunks in one read, bytes would take quadratic time.
-            is_alone = len(body) > LONG_PIECE_BYTES and not self.cycle.body
-            if is_alone and b"transfer-encoding" not in dict(self.headers):
-                self.cycle.body = b""
-            super().on_body(body)
-
-        def on_message_complete(self) -> None:
-            self._buffered_bytes, self._part = 0, None
-            super().on_message_complete()
-
-    PROTOCOL = HttptoolsHeads
+def _is_too_large(scope: Any) -> bool:
+    headers = scope["headers"]
+    size = sum(map(len, chain((scope["raw_path"], scope["query_string"]), *headers)))
+    return len(headers) > limits.HEADERS or size > limits.HEAD_BYTES
 
 
 def _as_sent(response: Response) -> bytes:
