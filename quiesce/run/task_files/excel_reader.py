@@ -12,7 +12,6 @@ import warnings
 import zlib
 from collections.abc import Collection, Iterator
 from datetime import date, datetime, time, timedelta
-from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 from zipfile import BadZipFile, ZipFile
@@ -24,7 +23,6 @@ from openpyxl.utils.escape import unescape
 
 from quiesce.run.task_files.csv_reader import (
     COMMON_NAMES,
-    MAX_TITLE_LINES,
     Header,
     TableOptions,
     TaskTable,
@@ -37,10 +35,7 @@ from quiesce.run.task_files.shards import listing
 from quiesce.run.task_files.task import EmptyFile, ReadError, Task
 
 _READ_ME = re.compile(r"(?i)[\W\d_]*read[\W_]*me\b.*")
-_ABOUT = re.compile(
-    r"(?i)[\W\d_]*(about|change ?log|cover|data dictionary|description|documentation|help|"
-    r"info(rmation)?|instructions|legend|licen[cs]e|metadata|notes?)[\W_]*"
-)
+_NOTES = re.compile(r"(?i)[\W\d_]*(about|change ?log|data dictionary|licen[cs]e|notes?)[\W_]*")
 _AGGREGATE = re.compile(r"(SUM|SUBTOTAL|AVERAGE)\(")
 _FUNCTION = re.compile(r"\w+\(")
 _PLACEHOLDERS = ("", "0", "00:00:00", "PT0S")  # A cell's format may turn 0 into a time.
@@ -98,46 +93,25 @@ def _cell_text(value: Any) -> str:
 
 
 def _choose_sheet(workbook: Any, parts: WorkbookParts, name: str | None) -> _Sheet:
-    """Return the named sheet, or else the only visible one that is neither empty nor notes."""
-    starts = {}
+    """Return the named sheet, or else the first visible one if the others are named as notes."""
+    filled = []
     for sheet in workbook:
         sheet.reset_dimensions()  # The stated size may be wrong, and rows would be padded to it.
-        rows = ([*filter(_has_text, row)] for row in sheet.values)
-        if start := [*islice(filter(None, rows), MAX_TITLE_LINES)]:
-            starts[sheet.title] = start
-        elif parts.layout(sheet.title).formulas:  # They were never calculated.
-            starts[sheet.title] = [[]]
-    if not starts:
+        has_values = any(_has_text(value) for row in sheet.values for value in row)
+        if has_values or parts.layout(sheet.title).formulas:  # which may have no results
+            filled.append(sheet.title)
+    if not filled:
         raise EmptyFile
     if name is None:
-        visible = [title for title in starts if workbook[title].sheet_state == "visible"]
-        tables: list[str] = []
-        for title in visible:
-            follows = any(len(row) > 1 for table in tables for row in starts[table])
-            if len(visible) == 1 or not _is_notes(title, starts[title], follows=follows):
-                tables.append(title)
-        name = tables[0] if len(tables) == 1 else None
-    if name is None or name not in starts:
-        raise ReadError(f"The sheets with data are {listing([*starts])}. Choose one with --sheet.")
+        visible = [title for title in filled if workbook[title].sheet_state == "visible"]
+        if len(visible) > 1:
+            visible = [title for title in visible if not _READ_ME.fullmatch(title)]
+        tables = [title for title in visible if not _NOTES.fullmatch(title)]
+        if len(visible) == 1 or (tables and tables == visible[:1]):
+            name = visible[0]
+    if name is None or name not in filled:
+        raise ReadError(f"The sheets with data are {listing(filled)}. Choose one with --sheet.")
     return _Sheet(workbook[name], parts.layout(name), is_calculated=parts.is_calculated)
-
-
-def _is_notes(title: str, start: list[list[Any]], *, follows: bool) -> bool:
-    """Return whether a sheet explains the tasks, given the values of its first rows.
-
-    A sheet that `follows` a table of several columns needs less evidence, because pandas too reads
-    the first sheet.
-    """
-    if _READ_ME.fullmatch(title):
-        return True
-    is_prose = all(len(row) == 1 for row in start)
-    may_be_header = start if is_prose else [next((row for row in start if len(row) != 1), [])]
-    if any(str(value).strip().lower() in COMMON_NAMES for row in may_be_header for value in row):
-        return False
-    if _ABOUT.fullmatch(title):
-        return follows or is_prose
-    # A single word at the top may be the name of a column.
-    return follows and is_prose and " " in str(start[0][0]).strip()
 
 
 class _Cell(NamedTuple):

@@ -15,7 +15,6 @@ import msgspec
 from attrs import define
 
 from quiesce.run.task_files.task import (
-    ID_FIELDS,
     MAX_RECORD_SIZE,
     PROMPT_FIELDS,
     OversizedRecord,
@@ -444,7 +443,8 @@ def _find_wrapper_key(scanner: Scanner, named_jsonl: bool) -> str | None:
 
 def _is_table(members: dict[str, Any]) -> bool:
     """Return whether an object seems to hold several tasks, in a list, by id or by column."""
-    own = (value for key, value in members.items() if key.lower() in ID_FIELDS | PROMPT_FIELDS)
+    # An id proves nothing, because data sets have one too.
+    own = (value for key, value in members.items() if key.lower() in PROMPT_FIELDS)
     if any(isinstance(value, str | int) for value in own):
         return False
     values = list(members.values())

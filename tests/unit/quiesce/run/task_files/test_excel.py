@@ -71,7 +71,7 @@ COLUMNS = [["column", "meaning"], ["id", "A number"], ["task", "The question"]]
     [
         {"Sheet1": TABLE, "Read me": PROSE},
         {"README": COLUMNS, "Sheet1": TABLE},
-        {"Notes": PROSE, "Sheet1": TABLE, "Hinweise": PROSE, "Data dictionary": COLUMNS},
+        {"Sheet1": TABLE, "Notes": PROSE, "Data dictionary": COLUMNS},
     ],
 )
 def test_sheets_that_explain_the_tasks_need_no_choice(files, sheets):
@@ -86,6 +86,10 @@ def test_sheets_that_explain_the_tasks_need_no_choice(files, sheets):
         {"Codes": TABLE, "Fragen": [["Frage"], ["a"]]},
         {"Hinweise": [["Hinweise"], *PROSE], "Fragen": [["Add 2 and 3."]]},
         {"Notes": TABLE, "Codes": TABLE},
+        {"Notes": PROSE, "Codes": TABLE},
+        {"Codes": TABLE, "Riddles": [["What has keys but no lock?"], ["What has a neck?"]]},
+        {"Instructions": [["Write a poem."], ["Add 2 and 3."]], "Codes": TABLE},
+        {"Codes": TABLE, "Instructions": TABLE},
         {"Codes": TABLE, "Instructions": [["My tasks"], ["id", "prompt"], [1, "a"]]},
         {"Codes": TABLE, "More": [["task"], ["a"]]},
     ],

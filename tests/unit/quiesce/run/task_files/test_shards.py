@@ -243,7 +243,8 @@ def write_json(folder, contents):
     "task",
     [
         lambda n: {"train": [{"input": [[n]]}], "test": [{"input": [[0]]}]},
-        lambda n: {"id": n, "examples": [{"question": "a"}]},
+        lambda n: {"prompt": str(n), "examples": [{"question": "a"}]},
+        lambda n: {"id": n, "user_scenario": {"goal": "a"}, "actions": [{"name": "move"}]},
         lambda n: {"scenario": {"goal": n}, "checks": {"actions": [{"name": "move"}]}},
         lambda n: {"level": n, "steps": [{"name": "move"}], f"optional_{n}": True},
     ],
@@ -261,6 +262,7 @@ def test_a_json_file_for_each_task_is_a_list_of_tasks(tmp_path, names, task):
     [
         {"name": "set", "examples": [{"input": "a"}]},
         {"name": "set", "entries": [{"question": "a"}]},
+        {"id": "algebra", "questions": [{"question": "a"}, {"question": "b"}]},
         {"results": [{"q": "a"}]},
         {"task": {"0": "a"}, "answer": {"0": 1}},
         {"task": ["a", "b"], "answer": [1, 2]},
