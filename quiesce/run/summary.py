@@ -97,6 +97,7 @@ class BatchSummary:
         self.resampled = 0
         self.outages = 0
         self.left_out = 0
+        self._uncounted_retries = 0  # They count as the failures that they have replaced.
         self._replies = 0
         self._truncated_replies = 0
         self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
@@ -141,6 +142,7 @@ class BatchSummary:
             if result.resampled:
                 reward = self._failed_reward if result.reward is None else result.reward
                 self._retried_reward += reward
+                self._uncounted_retries += result.end in UNCOUNTED_ENDS
             else:
                 self._count_named_rewards(result)
         samples = Samples.of(results)
@@ -368,6 +370,11 @@ class BatchSummary:
         omitted = {"by the agent": self.left_out, "lost to outages or damage": self.outages}
         if parts := [f"{counted(n, 'rollout')} {why}" for why, n in omitted.items() if n]:
             details["left out"] = ", ".join(parts)
+        if self._uncounted_retries:
+            details["left out"] += (
+                f"; both means count {self._uncounted_retries:,} of these as failed, "
+                "for an earlier attempt"
+            )
         if share := self.truncated_reply_share:
             details["truncated"] = f"{100 * share:.3g}% of the replies hit their token limit"
         shares = (item for item in self.marks.items() if item[0] not in _UNPRINTED_MARKS)

@@ -53,6 +53,14 @@ def test_both_means_cover_the_same_samples_if_a_retry_has_no_reward(other):
     assert summary.details()["with retries"].endswith(" 0.5")
 
 
+@pytest.mark.parametrize("row", [{"end": "left_out"}, FAILED | {"end": "lost"}])
+def test_a_retry_that_is_left_out_is_shown_to_count_as_its_failure(row):
+    summary = summary_of([REPAIRED, row | {"resampled": 1}, row, 1])
+    assert (summary.count, summary.mean_with_retries) == (3, pytest.approx(2 / 3))
+    assert "count 1 of these as failed" in summary.details()["left out"]
+    assert "failed" not in summary_of([REPAIRED, row]).details()["left out"]
+
+
 def test_retries_that_leave_no_failure_have_a_mean_beside_negative_rewards():
     summary = summary_of([REPAIRED, -2])
     assert (summary.mean_reward, summary.mean_with_retries) == (None, -0.5)
