@@ -300,3 +300,64 @@ def test_a_check_runs_again_on_the_files_that_the_agent_left(tmp_path, model, ki
         assert code == 0, out + err
         found.append(folder.results()[0]["reward"])
     assert (found, model.repeated) == ([0, 1], set())
+
+
+CACHING_AGENT = """
+import asyncio, os, httpx
+
+FACTOR, cache = int(os.environ["FACTOR"]), {}
+
+async def ask(text):
+    async with httpx.AsyncClient(timeout=None, verify=False) as http:
+        url = os.environ["OPENAI_BASE_URL"] + "/chat/completions"
+        reply = await http.post(url, json={"model": "m", "messages": [{"content": text}]})
+    return int(reply.json()["choices"][0]["message"]["content"])
+
+async def cached(text):
+    if text not in cache:
+        cache[text] = await ask(text)
+    return cache[text]
+
+async def before(task):
+    return FACTOR * await ask(f"{await cached('cached prompt')} {task['n']}")
+
+async def after(task):
+    return FACTOR * await ask(str(task["n"])) * await cached("cached rubric")
+
+async def shared_task(task):
+    number = await ask(str(task["n"]))
+    if not cache:
+        cache["task"] = asyncio.create_task(ask("cached rubric"))
+    return FACTOR * number * await cache["task"]
+"""
+
+
+@pytest.mark.parametrize(
+    ("agent", "first", "second"),
+    [("before", 2, 1), ("before", 1, 2), ("after", 2, 1), ("shared_task", 1, 2)],
+)
+def test_an_agent_that_caches_a_call_in_each_process_is_rescored(
+    tmp_path, model, agent, first, second
+):
+    async def sample_anew(scope, receive, send):
+        message = {"role": "assistant", "content": str(len(model.requests))}
+        choice = {"index": 0, "message": message, "finish_reason": "stop"}
+        await JSONResponse({"choices": [choice]})(scope, receive, send)
+
+    def run(factor, *more):
+        options = ("--agent", f"caching:{agent}", "--concurrency", 2)
+        code, out, err = folder.run(*more, agent=options, env={"FACTOR": str(factor)})
+        assert code == 0, out + err
+        return {row["id"]: (row["reward"] / factor, row["turns"]) for row in folder.results()}
+
+    if agent == "before":  # Each process gets another prompt.
+        model.refuse = lambda _: sample_anew
+    folder = Folder(tmp_path, model)
+    folder.write([{"n": n} for n in range(8)])
+    (tmp_path / "caching.py").write_text(CACHING_AGENT)
+    old = run(1, "--workers", first)
+    requests = len(model.requests)
+    assert run(10, "--workers", second, "--rescore") == old
+    assert len(model.requests) == requests
+    mean = json.loads((folder.out / "summary.json").read_text())["mean_reward"]
+    assert mean == pytest.approx(10 * sum(reward for reward, _ in old.values()) / len(old))
