@@ -449,10 +449,11 @@ class RlController:
                 # Its group was dropped meanwhile.
                 await self.plane.clear(TRAIN, [entry.rollout_id])
                 return False
+            cause = RAN_AGAIN if RAN_AGAIN in reply.resumptions else WENT_BACK
+            cause = self.cause_to_count(entry.rollout_id, cause, len(unused))
             self.ledger.seal(
                 permit, entry.rollout_id, reply.result_digest, row, reply.rows + unused
             )
-            cause = RAN_AGAIN if RAN_AGAIN in reply.resumptions else WENT_BACK
             self.costs.redone(cause, len(unused), unused_tokens)
             self.costs.ended_turns += len(self._without_shared_rows(reply.rows, [entry]))
             if reply.is_outage:
@@ -464,6 +465,10 @@ class RlController:
                 self.forks.release(entry.group, self.ledger)
             await self._clear(permit)
             return True
+
+    def cause_to_count(self, rollout_id: str, cause: str, turns: int = 0) -> str:  # noqa: ARG002
+        """Return the cause under which `costs` counts a loss that the ledger is about to show."""
+        return cause
 
     async def _unused_rows(self, entry: LedgerEntry, reply: RunReply) -> tuple[str, ...]:
         """Return the capture rows of the turns that a rollout left when it went back."""
@@ -503,8 +508,9 @@ class RlController:
             lost = set(rows).difference(entry.rows, self.forks.shared_rows([entry], rows))
             tokens = await count_tokens(self.plane, lost)
             if self.in_flight(request) is not None:
+                cause = self.cause_to_count(name, reason, len(lost))
                 self.ledger.restart(permit, name, reason, rows, counted=counted)
-                self.costs.started_over(reason, len(lost), tokens)
+                self.costs.started_over(cause, len(lost), tokens)
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
         """Drop a group, here and on the Gym servers. An unknown group is ignored.

@@ -16,6 +16,7 @@ from quiesce.participants.controller import bookkeeping
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.ledger import references
 from quiesce.participants.controller.loader import OtherDataSet
+from quiesce.participants.controller.rescored import RescoredResults
 from quiesce.participants.controller.restoring import (
     REQUIRED_RECORDS,
     ControllerState,
@@ -215,11 +216,13 @@ class Controller(Participant):
             if not records.keys() >= set(REQUIRED_RECORDS):
                 return summary
             controller_state = ControllerState.read(records)
+            rescored = RescoredResults(records)
         except ValueError as error:
             raise SnapshotRejected(INSPECTED, cls.name, str(error)) from error
         return {
             **summary,
             "_state": controller_state,
+            "_rescored": rescored,
             **references(controller_state.ledger.entries()),
         }
 

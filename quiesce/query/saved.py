@@ -20,6 +20,7 @@ from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller.ledger import BEGAN_AFTER, MASKED, LedgerEntry, RolloutLedger
 from quiesce.participants.controller.loader import StepPosition
 from quiesce.participants.controller.participant import changed_records
+from quiesce.participants.controller.rescored import RescoredResults
 from quiesce.participants.controller.restoring import ControllerState, reopened
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.participant import INSPECTED
@@ -240,6 +241,7 @@ class _Snapshot:
         self._tail = tail
         self._advanced = set[str]()  # the rollouts of which the log has more than the snapshot
         self._entries: list[LedgerEntry] = []
+        self._rescored = RescoredResults({})
         self._new = partial(
             StoredHistory, source=manifest.id, incarnation=manifest.fence.incarnation
         )
@@ -255,6 +257,7 @@ class _Snapshot:
         if "gym" in parts:
             self._add_agents(parts["gym"])
         if (state := inspected.get("controller", {}).get("_state")) is not None:
+            self._rescored = inspected["controller"]["_rescored"]
             if self._tail:
                 state = self._add_tail(self._tail, state)
             steps = _steps_of_prompts(state)
@@ -309,7 +312,9 @@ class _Snapshot:
         """Replace what the servers have saved with what they have logged, and return the ledger."""
         state = saved
         if tail.changes:
-            state = ControllerState.read(changed_records(self._parts["controller"], tail.changes))
+            records = changed_records(self._parts["controller"], tail.changes)
+            state = ControllerState.read(records)
+            self._rescored = RescoredResults(records)
         if undone := {name for name in tail.shared_state_users if not tail.row(TRAIN, name)}:
             undone -= {entry.rollout_id for entry in saved.ledger.entries() if entry.needs_row}
             entries = (
@@ -347,6 +352,12 @@ class _Snapshot:
                 history=history, kind=self._kind(entry.server),
                 state="running" if entry.state == "dispatched" else "reserved",
             )  # fmt: skip
+        if (recording := self._rescored.recording_of(entry)) is not entry:
+            # The archive has its new result under this run number.
+            history = History(
+                rollout_id=entry.rollout_id, run=recording.attempt_index, finished=True
+            )
+            found = evolve(found, history=history)
         if entry.state not in ("reserved", "dispatched"):
             found = evolve(found, state=entry.state)
         if entry.reason not in ("", BEGAN_AFTER) and (
@@ -383,9 +394,11 @@ class _Snapshot:
     def _add_rows(self, plane: SavedPart) -> None:
         """Merge in the rollouts' training rows and per-call token rows from the data plane."""
         logged = self._logged_rows(TRAIN, (it.rollout_id for it in self._entries if it.needs_row))
+        entries = {entry.rollout_id: entry for entry in self._entries}
         for name, row in chain(_training_rows(plane), logged.items()):
             if name in self._found:
-                self._found[name] = _with_training_row(self._found[name], row)
+                current = self._rescored.current_row(entries.get(name), row)
+                self._found[name] = _with_training_row(self._found[name], current)
         for name, keys in self._row_keys.items():
             if self._tail and (versions := self._tail.versions_of(keys)):
                 self._found[name] = evolve(self._found[name], versions=versions)

@@ -97,6 +97,14 @@ class Interrupted(Folder):
         return +repeats
 
 
+def other_losses(folder):
+    """Return what `status` and the report say about lost work, apart from restarts."""
+    page = folder.path / "report.html"
+    folder.printed("report", "--out", page)
+    text = f"{folder.printed('status')}\n{Page(page).text}"
+    return re.findall(r"\w+ redone: .*|start overs: .*|\d+ (?:turn|start-over)s? \(.*", text)
+
+
 def accounts_in(text):
     return [tuple(map(int, figures)) for figures in ACCOUNT.findall(text)]
 
@@ -154,6 +162,7 @@ def test_turns_that_the_agent_no_longer_asks_for_count_as_repeated(tmp_path, mod
     [record] = folder.rollouts()["late/0"]["restarts"]
     assert "other requests" in record["reason"]
     assert record["reason"] in folder.printed("rollout", record["id"])
+    assert other_losses(folder) == []
 
 
 def test_rollouts_that_start_over_say_why(tmp_path, model):
@@ -163,6 +172,15 @@ def test_rollouts_that_start_over_say_why(tmp_path, model):
     assert (folder.repeats()["half/0"], folder.repeats()["half/1"]) == (3, 3)
     assert [accounts_in(log), *folder.later_accounts()] == [[(1, 1, 0, 6)]] * 5
     assert "p1_g0 (after a restart): sampling has changed" in folder.printed("rollouts")
+    assert other_losses(folder) == []
+
+
+def test_a_start_over_for_a_changed_agent_is_printed_once(tmp_path, model):
+    folder = Interrupted(tmp_path, model, "job", ["half"])
+    folder.kill({"half/1": 2}, [2], finished=1)
+    folder.complete(PROMPT="Another prompt")
+    assert folder.later_accounts() == [[(1, 1, 2, 4)]] * 4
+    assert other_losses(folder) == []
 
 
 def test_a_restart_works_without_its_record(tmp_path, model):

@@ -15,6 +15,7 @@ from quiesce.jobs.agents import _function_of
 from quiesce.jobs.launching.user_code import WorkerCode
 from quiesce.rollouts import read
 from quiesce.storage.upgrade import upgraded
+from tests.crashes.saved_job import run_cli
 from tests.jobs.model import reply_to, wait_until
 from tests.jobs.run_folder import Folder
 from tests.jobs.support import finish, python
@@ -43,6 +44,10 @@ async def list_models_once():
         async with httpx.AsyncClient(verify=False) as http:
             LISTINGS.append((await http.get(os.environ["MODEL"] + "/v1/models")).json())
 
+async def ask_later():
+    await asyncio.sleep(0.5)
+    await list_models_once()
+
 def key():
     return int(open("key.txt").read())
 
@@ -67,6 +72,9 @@ async def run(task, bonus=0, suffix: str = ""):
         number = await ask(name)
         await asyncio.to_thread(time.sleep, 3)
         return number * (key() if name == "sleeps last" else 1)
+    if name == "leaves a task":
+        asyncio.create_task(ask_later())
+        return await ask(name)
     if name == "lists":
         await list_models_once()
         return await ask(name) * key()
@@ -204,6 +212,26 @@ def test_an_unchanged_agent_keeps_results_that_no_replay_repeats(tmp_path, model
     before, _ = again()
     after, log = again()
     assert (after, model.calls.total(), "has changed" in log) == (before, 3, False)
+
+
+def test_tasks_that_a_replay_leaves_behind_print_no_traceback(tmp_path, model):
+    again = partial(train, tmp_path, model, 1, ["leaves a task", "sleeps"])
+    before, _ = again()
+    after, log = again()
+    assert after == before
+    assert not re.search("Traceback|has changed", log), log
+
+
+def test_rollouts_lists_a_rescored_rollout_with_its_state_and_new_reward(tmp_path, model):
+    def listed():
+        _, text = run_cli(["rollouts", str(tmp_path / "job"), "--json"])
+        return [(it["state"], it["reward"]) for it in json.loads(text)]
+
+    train(tmp_path, model, 1, ["plain"])
+    [(state, reward)] = listed()
+    for _ in range(2):  # The second start finds it rescored.
+        train(tmp_path, model, 10, ["plain"])
+        assert listed() == [(state, 10 * reward)]
 
 
 def test_a_reward_that_depends_on_earlier_rollouts_of_its_process_stands(tmp_path, model):

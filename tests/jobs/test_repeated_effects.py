@@ -44,7 +44,7 @@ async def test_the_forecast_comes_true(model, tmp_path, monkeypatch, capsys):
         [[rollout]] = await job.play(1, tasks)
         await job.checkpoint()
         assert (rollout.ran_again, rollout.repeated_effects) == (True, True)
-        assert (job.costs["turns_redone"], job.costs["turns_redone/ran_again"]) == (1, 1)
+        assert (job.costs["turns_redone"], job.costs["turns_redone/restore"]) == (1, 1)
         assert job.costs["would_run_again"] == 0
 
 

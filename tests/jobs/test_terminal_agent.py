@@ -132,7 +132,7 @@ async def test_a_job_foresees_and_counts_the_turns_that_a_sandbox_loses(job_of, 
     model.release()
     async with job_of() as job:
         await play(job, task_of("sleep 600 &", *FILES))
-        assert job.costs["turns_redone/went_back"] >= 2  # The held turn may have been played too.
+        assert job.costs["turns_redone/restore"] >= 2  # The held turn may have been played too.
 
 
 async def test_a_save_does_not_wait_for_a_command(job_of):

@@ -34,7 +34,6 @@ from quiesce.jobs.playing.finished_journals import FinishedJournals
 from quiesce.jobs.playing.ledger_log import LedgerLog
 from quiesce.jobs.playing.logged_journals import LoggedJournals
 from quiesce.jobs.playing.pacing import Pacer
-from quiesce.jobs.playing.rescored import RescoredResults
 from quiesce.jobs.playing.sent_mark import SentMark
 from quiesce.jobs.playing.start_overs import start_over_with_replies
 from quiesce.jobs.reporting.discards import Discards
@@ -55,6 +54,8 @@ from quiesce.participants.controller.loader import Loader, OtherDataSet
 from quiesce.participants.controller.logged_runs import logged_runs
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
+from quiesce.participants.controller.reported import RESTORE
+from quiesce.participants.controller.rescored import RescoredResults
 from quiesce.participants.controller.restoring import (
     DOUBTFUL,
     GAVE_UP,
@@ -543,12 +544,15 @@ class JobController(RlController):
                 if not (other.starts_fresh or other.is_closed)
             ]
             rows = keys_by_rollout(keys, [other.rollout_id for other in others])
-            for name in rows:
+            losses = []
+            for other in others:
+                name = other.rollout_id
+                lost = self._without_shared_rows(rows[name], [other]) - {*other.rows}
+                losses.append((self.cause_to_count(name, wire.STUCK, len(lost)), lost))
                 self.ledger.restart_member(permit, name, wire.STUCK, rows[name])
             await self.plane.clear(TRAIN, [other.row_key for other in others if other.row_key])
-            for other in others:
-                lost = self._without_shared_rows(rows[other.rollout_id], [other]) - {*other.rows}
-                self.costs.started_over(wire.STUCK, len(lost), await count_tokens(self.plane, lost))
+            for cause, lost in losses:
+                self.costs.started_over(cause, len(lost), await count_tokens(self.plane, lost))
 
     async def _start_over_with_replies(
         self, entry: LedgerEntry, reason: str, *, counted: bool = False, with_group: bool = True
@@ -819,6 +823,10 @@ class JobController(RlController):
                     await self.play_again(await self._source.to_play_again(self, error.keys))
             raise
 
+    def cause_to_count(self, rollout_id: str, cause: str, turns: int = 0) -> str:
+        """Count what the restart's account shows as the restore's, so that it is printed once."""
+        return RESTORE if self.restarts.accounts_for(rollout_id, cause, turns) else cause
+
     async def sample_again(self, rollout_ids: Collection[str], reason: str) -> None:
         """Start finished rollouts over with their group's task, which may be only in their rows."""
         async with self.mutation("start_over"):
@@ -838,8 +846,8 @@ class JobController(RlController):
                         self.ledger.unclaim(permit, group)
             for entry in lost:
                 self.replay.remove(entry.group)
+                self.costs.count("start_overs", self.cause_to_count(entry.rollout_id, reason))
                 self.ledger.unseal(permit, entry.rollout_id, reason)
-                self.costs.count("start_overs", reason)
         names = join_names(entry.rollout_id for entry in lost)
         if lost and reason == ROWS_DAMAGED:
             log.warning(

@@ -59,21 +59,22 @@ async def start_over_with_replies(
         rows = keys_by_rollout(await capture_keys(rl.plane), journals_by_id)
         if list(map(_progress_of, members)) == list(map(_progress_of, begun())):
             break
-    lost: list[set[str]] = []
+    lost: list[tuple[str, set[str]]] = []
     for entry in members:
         name = entry.rollout_id
         rl.replay.remove(entry.group)
         if (journal := journals_by_id[name]) is None:
+            keys = set(rows[name]).difference(entry.rows)
+            lost.append((rl.cause_to_count(name, reason, len(keys)), keys))
             rl.ledger.restart_member(permit, name, reason, rows[name], counted=name == blamed)
-            lost.append(set(rows[name]).difference(entry.rows))
         else:
+            rl.costs.count("start_overs", rl.cause_to_count(name, reason))
             rl.ledger.run_again(permit, name, reason, journal.rows(), counted=name == blamed)
-            rl.costs.count("start_overs", reason)
             if entry.needs_row:
                 rl.costs.ended_turns -= len(journal.rows())
     await rl.plane.clear(TRAIN, [entry.row_key for entry in members if entry.row_key])
-    for keys in lost:
-        rl.costs.started_over(reason, len(keys), await count_tokens(rl.plane, keys))
+    for cause, keys in lost:
+        rl.costs.started_over(cause, len(keys), await count_tokens(rl.plane, keys))
 
 
 def _progress_of(entry: LedgerEntry) -> tuple[str, int, bool]:

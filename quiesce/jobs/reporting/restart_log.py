@@ -47,6 +47,7 @@ class RestartLog:
         self.is_restart = False
         self._records: dict[str, RestoredRollout] = {}
         self._restored: dict[str, LedgerEntry] = {}  # of the records that are not final yet
+        self._lost_in_run: dict[tuple[str, str], int] = {}  # calls, by rollout and cause
         self._restart: RestartAccount | None = None
         self._file: LineFile | None = None
         self._writing: asyncio.Task[None] | None = None
@@ -67,6 +68,7 @@ class RestartLog:
         """Take what a restore has found, with the ledger as it has restored it."""
         self.is_restart = True
         self._restart = None
+        self._lost_in_run = {}
         self._records = {record.id: record for record in records}
         self._restored = {it.rollout_id: it for it in entries if it.rollout_id in self._records}
 
@@ -127,9 +129,17 @@ class RestartLog:
         runs = range(restored.attempt_index + restored.needs_row)
         earlier = {wire.capture_key(name, run) for run in runs}
         used = sum(key.partition("/")[0] in earlier for key in reply.rows)
+        code = wire.RAN_AGAIN if wire.RAN_AGAIN in reply.resumptions else wire.WENT_BACK
         if used < self._records[name].turns_kept:
-            code = wire.RAN_AGAIN if wire.RAN_AGAIN in reply.resumptions else wire.WENT_BACK
             self._correct(name, used, self._records[name].reason or reason_of(code))
+        if (record := self._records[name]).reason:
+            self._lost_in_run[name, code] = record.calls_repeated
+
+    def accounts_for(self, rollout_id: str, cause: str, turns: int) -> bool:
+        """Return whether a loss is part of this account. Ask once, before the ledger shows it."""
+        if rollout_id in self._restored:
+            return turns <= self._records[rollout_id].turns_kept
+        return turns <= self._lost_in_run.pop((rollout_id, cause), -1)
 
     def _correct(self, name: str, turns_kept: int, reason: str) -> None:
         old = self._records[name]

@@ -609,6 +609,10 @@ class AgentServerCore(RunServer[LoopRun]):
 
     async def _check_finished(self, message: replays.FinishedGroups) -> replays.Outcomes:
         """Replay these finished rollouts together, and return how they end now."""
+        # This process serves only checks, whose end makes the tasks that they leave behind fail.
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: log.debug("In the replay of a finished rollout: %s", context)
+        )
         runs = [run for members in message.groups for run in self._start_checks(members)]
         try:
             await until_ended_or_quiet(runs)
