@@ -169,6 +169,21 @@ def test_a_push_waits_for_a_server_that_is_down(tmp_path, server, caplog):
         assert tokens(job.play(STEP + 2, tasks(server))) == {(STEP + 1, STEP + 1)}
 
 
+def test_the_first_push_waits_for_a_server_that_is_down_too(tmp_path, server, caplog):
+    with job_on(tmp_path, server) as job, ThreadPoolExecutor() as pool:
+        server.kill()
+        pool.submit(lambda: (wait_until(lambda: "is repeated" in caplog.text), server.start()))
+        job.new_weights(Push(STEP, server))
+        assert tokens(job.play(STEP + 1, tasks(server))) == {(STEP, STEP)}
+
+
+def test_a_first_push_that_waits_in_vain_names_the_server(tmp_path, server):
+    with job_on(tmp_path, server) as job:
+        server.kill()
+        with pytest.raises(httpx.ConnectError, match=f"waited in vain for .*{server.url}"):
+            job.new_weights(Push(STEP, server), timeout_s=2)
+
+
 def test_an_error_of_a_repeated_push_reaches_the_trainer_and_no_call_follows(tmp_path, server):
     errors = []
 

@@ -228,6 +228,9 @@ class ModelReplicas:
         """Tell the trainer which servers are outdated, and whether they can take a push now."""
         used = [replica for replica in self._replicas if replica.is_used]
         healths = await self._healths([it for it in used if it.is_outdated or message.checks_all])
+        for replica, health in healths.items():
+            if health == "refuses":  # Before the first push, a refusal alone has changed nothing.
+                self._fire(replica, "missed")
         outdated = tuple(
             weights.OutdatedServer(it.upstream.name, it.cause, healths.get(it) == "responds")
             for it in self._replicas
