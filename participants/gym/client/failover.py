@@ -253,10 +253,16 @@ class Failover:
                     policy, route, message, message.timeout_s
                 )
         refusals = (await gather_refusals(calls)).values()
+        problems = []
         for refusal in refusals:
-            if refusal.code == weights.CACHE_STALE:  # The trainer is told of the model server only.
-                raise Refused(refusal.code, refusal.detail.rpartition(f"{route}: ")[2])
-        return [refusal.detail for refusal in refusals if refusal.code != wire.NO_ROUTE]
+            of_model_server = refusal.detail.rpartition(f"{route}: ")[2]
+            if refusal.code == weights.CACHE_STALE:
+                raise Refused(refusal.code, of_model_server)
+            if refusal.code == weights.CACHE_NOT_RESET:
+                problems.append(of_model_server)
+            elif refusal.code != wire.NO_ROUTE:
+                problems.append(refusal.detail)
+        return problems
 
     async def _reset_stale_caches(self, server: GymServer) -> bool:
         """Repeat a cache reset that a server has missed. Return False if it is unreachable."""

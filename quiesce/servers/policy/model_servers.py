@@ -24,7 +24,7 @@ LOOKUP_TIMEOUT_S = 5.0
 BUSY_PAUSE_S = 0.5
 # A router forwards each request to one worker, so a single answer says nothing about the others.
 ROUTER_SAMPLES = 8
-LIST_WORKERS = "pass the URLs of its workers to PolicyServer as model_servers"
+LIST_WORKERS = 'list the URLs of its workers, with policy_options={"model_servers": [...]}'
 Known = Literal["vllm", "sglang"]
 Health = Literal["responds", "refuses", "fails"]
 _NOT_OFFERED = (401, 403, 404, 405, 501)  # A busy SGLang answers a reset with 400.
@@ -201,7 +201,10 @@ class ModelServer:
         if await self._is_router():
             raise self._not_reset("it is a router", LIST_WORKERS)
         if not self._reset_paths:
-            advice = "name the route in pause_routes, or pass reset_cache=False"
+            advice = (
+                'if it has no such cache, pass policy_options={"reset_cache": False} to the job. '
+                'Otherwise name its route, with {"pause_routes": PauseRoutes(..., reset_cache=...)}'
+            )
             raise self._not_reset("it does not identify itself as vLLM or SGLang", advice)
         while cause := await self._try_reset():
             if now_s() + BUSY_PAUSE_S >= until_s:
