@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, Final, Literal
+from typing import Any, ClassVar, Final, Literal
 
 from attrs import Attribute, field, fields_dict, frozen
 
@@ -90,7 +90,7 @@ def _problems(kind: Any, arguments: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _reporting_all_problems[T](kind: type[T]) -> type[T]:
-    """Make the class's constructor report all bad arguments at once.
+    """Make the class's constructor report all bad arguments at once, and note them in `given`.
 
     attrs stops at the first one, and each failed start of a job costs minutes.
     """
@@ -101,6 +101,7 @@ def _reporting_all_problems[T](kind: type[T]) -> type[T]:
         if problems := list(_problems(kind, arguments)):
             raise BadInput(_ERROR_SUBJECT, problems)
         init(self, **arguments)
+        object.__setattr__(self, "given", arguments)
 
     kind.__init__ = checked  # type: ignore[method-assign, assignment]
     return kind
@@ -134,7 +135,7 @@ def seconds(name: str, value: Duration) -> float:
 
 
 @_reporting_all_problems
-@frozen(kw_only=True)
+@frozen(kw_only=True, slots=False)
 class EngineConfig:
     """When to save, how long each step may take, and how many snapshots to keep.
 
@@ -167,10 +168,13 @@ class EngineConfig:
         keep_latest: How many of the newest snapshots to keep.
         max_consecutive_failures: How many saves in a row may fail on the trainer's side, such as on
             its disk, before `Engine.running` raises.
+        given: The constructor's arguments. A `Job` has defaults of its own for the other keys.
 
     Raises:
         ValueError: A key is unknown or a value is invalid. The message lists every problem.
     """
+
+    given: ClassVar[Mapping[str, Any]] = {}
 
     snapshot_attempt_interval_s: float | Literal["auto"] | None = field(
         default=None, converter=_interval, validator=_check_interval

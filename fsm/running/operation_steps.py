@@ -154,7 +154,7 @@ class OperationSteps:
                 if not inspect.iscoroutinefunction(getattr(cls, step, None)):
                     write = f"write `async def {step}` in {cls.__name__}"
                     raise TableError(f"{where} is not implemented: {write}")
-                if deadline != NO_DEADLINE and not hasattr(EngineConfig, deadline):
+                if deadline != NO_DEADLINE and not hasattr(EngineConfig(), deadline):
                     raise TableError(f"{where} has a deadline that EngineConfig lacks: {deadline}")
 
     def __init__(self, engine_context: EngineContext, operation: Operation) -> None:

@@ -167,8 +167,7 @@ class Job:
         keep_rollouts: Whether to keep finished rollouts in the folder, to read or fork them.
             An `Archive` limits their size or age, or moves them to a bucket.
         if_diverged: What to do with a saved rollout that the agent no longer reproduces.
-        config: Keys of `Config` to change, such as `{"keep_latest": 3}`. A `Config` object replaces
-            all of the job's defaults, including its periodic saves.
+        config: Keys of `Config` to change, such as `{"keep_latest": 3}`, or a `Config` with them.
         participants: Additional state of the trainer's process, to save in the same snapshots. It
             comes back as of `job.step`, unless it sets `belongs_to_checkpoint = False`.
         notices: What announces a preemption. The default is SIGTERM with 30 seconds of grace.

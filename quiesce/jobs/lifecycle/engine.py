@@ -48,13 +48,18 @@ class JobEngine(Engine):
         requested_step: The last step that the trainer has asked for.
     """
 
+    _saves_off_warning = (
+        "Periodic saves are off, so the log grows until the next checkpoint, and a crash loses "
+        "what the log lacks, such as shared state. Leave out snapshot_attempt_interval_s to turn "
+        "them on."
+    )
+
     def __init__(
         self,
         *arguments: Any,
         gym: JobGym,
         rows: LogPart,
         logs_all_work: bool,
-        saves_off_warning: str,
         **options: Any,
     ) -> None:
         super().__init__(*arguments, **options)
@@ -62,7 +67,6 @@ class JobEngine(Engine):
         self._rows = rows
         self._logs_all_work = logs_all_work
         self.listen(self._note_outcome)
-        self._saves_off_warning = saves_off_warning
         self.requested_step = 0
         self._checkpoint_step: int | None = None  # of the checkpoint that is being written
         self._turn = OperationLock()

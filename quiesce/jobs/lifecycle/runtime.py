@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Self
-
-from attrs import asdict
 
 from quiesce.engine.engine import Engine
 from quiesce.engine.preemption import Notice, Signal
@@ -61,26 +58,9 @@ FIRST_SAVE_TRIES = 3
 
 
 def config_of(config: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
-    """Return a `Config` unchanged, or build one from a mapping and a job's defaults."""
-    if isinstance(config, EngineConfig):
-        return config
-    return EngineConfig.from_mapping({**DEFAULTS, **(config or {})})
-
-
-def _saves_off_warning(config: EngineConfig) -> str:
-    """Return a warning with the argument that has the same settings, and saves periodically."""
-    usual = asdict(EngineConfig())
-    changed = {
-        key: value
-        for key, value in asdict(config).items()
-        if value not in (usual[key], DEFAULTS.get(key))
-    }
-    line = f"Pass config={json.dumps(changed)}" if changed else "Leave out `config`"
-    return (
-        "Periodic saves are off, so the log grows until the next checkpoint, and a crash loses "
-        "what the log lacks, such as shared state. A Config object replaces all of a job's "
-        f"defaults, and a dict only its own keys. {line} to turn them on."
-    )
+    """Return a job's defaults, changed by the keys that the user has given."""
+    given = config.given if isinstance(config, EngineConfig) else config
+    return EngineConfig.from_mapping({**DEFAULTS, **(given or {})})
 
 
 def default_backend(
@@ -179,7 +159,6 @@ class Runtime:
             gym=self.gym_part,
             rows=self._plane_part,
             logs_all_work=logs_all_work,
-            saves_off_warning=_saves_off_warning(self._config),
         )
         self._stack.push_async_callback(engine.close)
         await engine.open()

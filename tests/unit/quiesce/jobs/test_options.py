@@ -1,15 +1,14 @@
 """The typed option dictionaries match what they configure."""
 
 import inspect
-import json
-import re
+import pickle
 
 import pytest
 from attrs import fields_dict
 
 from quiesce import AgentOptions, Config, ConfigOptions, Job, PolicyOptions
 from quiesce.gym import AgentServer, PolicyServer, ProgramServer
-from quiesce.jobs.lifecycle.runtime import _saves_off_warning, config_of
+from quiesce.jobs.lifecycle.runtime import config_of
 from quiesce.jobs.options import check_keys
 
 SET_BY_THE_JOB = {
@@ -54,9 +53,12 @@ def test_a_misspelled_key_is_refused_before_a_server_starts(tmp_path, options, m
         Job(tmp_path, agent="agents:add_up", model="http://127.0.0.1:9", **options)
 
 
-def test_the_warning_of_a_config_object_gives_the_line_that_turns_saves_on():
-    config = Config(keep_latest=3)
-    assert config_of(config).snapshot_attempt_interval_s is None
-    [line] = re.findall(r"config=(\{.*\})", _saves_off_warning(config))
-    assert json.loads(line) == {"keep_latest": 3}
-    assert config_of(json.loads(line)).snapshot_attempt_interval_s == "auto"
+@pytest.mark.parametrize(
+    "keys", [{}, {"keep_latest": 3}, {"drain": "calls"}, {"snapshot_attempt_interval_s": None}]
+)
+def test_a_config_object_changes_only_the_keys_that_it_was_given(keys):
+    config = config_of(pickle.loads(pickle.dumps(Config(**keys))))
+
+    assert config == config_of(keys)
+    assert config.snapshot_attempt_interval_s == keys.get("snapshot_attempt_interval_s", "auto")
+    assert config.drain == keys.get("drain", "none")
