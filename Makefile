@@ -106,7 +106,7 @@ test-integration: $(TEST_ENV)/test ## Run the other folders, which start process
 test-lowest test-newest: test-%: ## Run both with the lowest or the newest versions, not the locked
 	$(MAKE) --no-print-directory --keep-going --jobs 1 test test-integration VERSIONS=$*
 
-test-py315: ## Run both, and the installations, on Python 3.15; needs Rust to build orjson
+test-py315: ## Run both, and the installations, on Python 3.15
 	$(MAKE) --no-print-directory --keep-going --jobs 1 test test-integration test-install VERSIONS=py315
 
 test-all: export SAMPLE = all

@@ -21,7 +21,7 @@ from quiesce.util.logs import plain
 
 # The modules that each extra provides.
 MODULES = {
-    "demo": ("starlette", "uvicorn", "orjson", "gymnasium", "rich"),
+    "demo": ("starlette", "uvicorn", "gymnasium", "rich"),
     "tq": ("ray", "torch", "transfer_queue"),
     "llm": ("xllamacpp", "gguf", "huggingface_hub"),
 }

@@ -17,6 +17,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol
 
+import msgspec
 from attrs import asdict, field, frozen
 
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
@@ -193,11 +194,9 @@ def trusted_json_line(value: Any) -> bytes:
     Use it only for our own values, which consist of attrs classes, strings, integers, bools and
     None.
     """
-    import orjson  # imported late, because `quiesce verify` runs without the server extra
-
     try:
-        return orjson.dumps(value, _FIELDS, orjson.OPT_APPEND_NEWLINE)
-    except orjson.JSONEncodeError:  # a lone surrogate, which UTF-8 cannot represent
+        return msgspec.json.encode(value) + b"\n"
+    except UnicodeEncodeError:  # a lone surrogate, which UTF-8 cannot represent
         text = json.dumps(value, default=_FIELDS, separators=(",", ":"), allow_nan=False)
         return text.encode() + b"\n"
 

@@ -238,7 +238,7 @@ def test_replay_names_the_missing_extra(root: Path) -> None:
 
 @pytest.mark.parametrize("command", ["ls", "status", "rollouts"])
 def test_the_commands_that_read_snapshots_need_no_extra(root: Path, command: str) -> None:
-    missing = dict.fromkeys(["starlette", "uvicorn", "numpy", "orjson", "cloudpickle", "yaml"])
+    missing = dict.fromkeys(["starlette", "uvicorn", "numpy", "cloudpickle", "yaml"])
     code = f"import sys; sys.modules |= {missing}; import quiesce.cli as c; sys.exit(c.main())"
     done = subprocess.run(
         [sys.executable, "-c", code, command, root], capture_output=True, text=True, check=False
