@@ -1,8 +1,7 @@
 """`quiesce run --rescore`: computes a run's results again, without calling the model.
 
 Each rollout is replayed with the current code up to the model's last reply. Whatever follows that,
-which is the grader, runs live. A rollout that would need another reply is tried again in new
-processes, because the agent may cache a call in each, and otherwise keeps its result.
+which is the grader, runs live. A rollout that would need another reply keeps its result.
 """
 
 from __future__ import annotations
@@ -13,28 +12,18 @@ import json
 import os
 import tempfile
 from collections import Counter, defaultdict, deque
-from collections.abc import (
-    AsyncGenerator,
-    AsyncIterator,
-    Container,
-    Iterable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from functools import partial
-from itertools import batched, chain, count, islice
+from itertools import chain, count
 from typing import IO, Any
 
 import httpx
-import msgspec
-from attrs import evolve, frozen
+from attrs import evolve
 from msgspec.structs import replace
 from tqdm import tqdm
 
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching.scratch import scratch_servers
-from quiesce.jobs.launching.servers import ServerSpec
 from quiesce.jobs.playing.controllers import with_generation
 from quiesce.jobs.playing.rescoring import (
     NO_RECORDING,
@@ -49,7 +38,6 @@ from quiesce.monitoring.restarts import read_restarts
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import BAD_RESULT, end_with
-from quiesce.participants.gym.protocol.replays import new_call_in
 from quiesce.participants.histories import archive
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.histories.rescoring import (
@@ -59,7 +47,6 @@ from quiesce.query.bucket_archive import BucketArchive
 from quiesce.query.search import FoundRun, Search
 from quiesce.replay.other_hosts import is_model_route
 from quiesce.run.agent_errors import AgentErrors, without_secrets
-from quiesce.run.cached_calls import CachedCalls
 from quiesce.run.collector import result_text, reward_of, task_text
 from quiesce.run.results_file import (
     RESULTS_FILE,
@@ -90,13 +77,11 @@ log = logger("quiesce.run")
 # The replies were made with the run's own values of these settings, whatever a rescoring is given.
 GENERATION_SETTINGS = ("models", "model_name", "sampling", "token_ids")
 TASKS_AHEAD = 8  # for each slot, because results are written in their old order
-TRIAL_ROLLOUTS = 8  # show whether a new process helps, before all are replayed in it
-MAX_FUTILE_PROCESSES = 16  # in a row
 # Why rollouts keep their results, besides the reasons of a replay, and what to do about it.
 NO_LINE = "their lines were damaged"
 NO_TASK = "their tasks are no longer in the file"
 OTHER_TASK = "other tasks are now at their places in the file"
-DOUBTFUL_FAILURE = "they now fail, but perhaps only because another rollout was stopped"
+BESIDE_STOPPED = "they now fail, and may have shared a task with a rollout that was stopped"
 ADVICE = {
     NO_RECORDING: "If they were moved, pass --archive-url",
     NO_LINE: "Run without --rescore to start them over",
@@ -107,20 +92,6 @@ ADVICE = {
     ),
     OTHER_TOOL_RESULTS: "Try --rerun-tools",
 }
-
-
-@frozen
-class _Kept:
-    """Why a rollout has kept its result.
-
-    Attributes:
-        new_call: The digest of the model call that was refused, or "".
-    """
-
-    reason: str
-    detail: str
-    new_call: str
-    has_score: bool
 
 
 class Rescoring:
@@ -180,9 +151,10 @@ class Rescoring:
         self.summary = BatchSummary(earlier.samples, pass_reward, settings.failed_reward)
         self.summary.skipped = tasks.skipped
         self.left = Counter[str]()
-        self._kept: dict[str, _Kept] = {}
+        self._has_old_scores = False
         self._replays = set[asyncio.Event]()  # Each is set when its replay has ended.
-        self._has_stopped_a_replay = False  # on the current servers
+        self._has_stopped_a_replay = False
+        self._examples: dict[str, str] = {}  # a rollout for each reason
         self._costs: Mapping[str, float] = defaultdict(float)
 
     async def run(self) -> None:
@@ -204,19 +176,24 @@ class Rescoring:
             results.open()
             self._task_copies = stack.enter_context(self._scratch_file())
             self._places = await to_daemon(self._copy_tasks, results)
-            self._draft = self._scratch_file()
-            stack.callback(lambda: self._draft.close())  # noqa: PLW0108  Each pass replaces it.
-            async with self._new_servers(self._specs):
-                tasks = read_tasks(results, self.summary.samples)
-                await self._write_draft(rows for _, rows in tasks)
-            if self._settings.command is None:  # A program has a process of its own.
-                await self._retry_in_new_processes()
-            await self._confirm_failures()
-            await to_daemon(self._summarize)
-            self.left.update(kept.reason for kept in self._kept.values())
+            servers = scratch_servers(self._folder, self._specs, MemoryDataPlane(), rescores=True)
+            self._replayer = Replayer(
+                (await stack.enter_async_context(servers)).gym,
+                self._settings.trained(),
+                has_sandbox=self._settings.has_sandbox,
+                is_program=self._settings.command is not None,
+                is_outdated=self._is_of_moved_judge,
+            )
+            draft = stack.enter_context(self._scratch_file())
+            async with contextlib.aclosing(self._rescored_tasks(results)) as rescored:
+                with tqdm(total=len(self._places), unit="task", disable=None) as bar:
+                    async for rows in rescored:
+                        draft.write(encoded(rows))
+                        self.summary.add(rows)
+                        bar.update()
             # A task that has lost all its lines has no row that could count them.
             self.left |= Counter({NO_LINE: lost})
-            self._publish(results, self._draft)
+            self._publish(results, draft)
 
     def lines(self) -> Iterator[str]:
         """Yield the lines that are printed at the end."""
@@ -233,10 +210,8 @@ class Rescoring:
         for reason, rollouts in self.left.items():
             advice = f". {ADVICE[reason]}" if reason in ADVICE else ""
             yield f"NOT RESCORED {rollouts:,} rollouts, because {reason}{advice}"
-            for name, kept in self._kept.items():
-                if kept.reason == reason:
-                    yield f"             The first is {name}. {kept.detail}".rstrip()
-                    break
+            if reason in self._examples:
+                yield f"             The first is {self._examples[reason]}"
         yield f"results      {self._folder / RESULTS_FILE}"
         yield f"old results  {self._backup}"
 
@@ -286,107 +261,11 @@ class Rescoring:
             with contextlib.closing(ResultsFile(self._folder, summary)) as results:
                 results.cancel_retries()
 
-    @contextlib.asynccontextmanager
-    async def _new_servers(self, specs: Sequence[ServerSpec]) -> AsyncIterator[None]:
-        scratch = scratch_servers(self._folder, specs, MemoryDataPlane(), rescores=True)
-        async with scratch as servers:
-            self._has_stopped_a_replay = False
-            self._replayer = Replayer(
-                servers.gym,
-                self._settings.trained(),
-                has_sandbox=self._settings.has_sandbox,
-                is_program=self._settings.command is not None,
-                is_outdated=self._is_of_moved_judge,
-            )
-            yield
-
-    async def _write_draft(
-        self, tasks: Iterable[list[RolloutResult]], only: Container[str] | None = None
-    ) -> None:
-        """Rescore these results, or `only` some, and make them the draft."""
-        with contextlib.ExitStack() as on_failure:
-            new = on_failure.enter_context(self._scratch_file())
-            async with contextlib.aclosing(self._rescored_tasks(tasks, only)) as rescored:
-                is_hidden = None if only is None else True
-                with tqdm(total=len(self._places), unit="task", disable=is_hidden) as bar:
-                    async for rows in rescored:
-                        new.write(encoded(rows))
-                        bar.update()
-            new.flush()
-            os.fsync(new.fileno())  # NFS reports only now that it has dropped some of it.
-            on_failure.pop_all()
-        self._draft.close()
-        self._draft = new
-
-    def _drafted(self) -> Iterator[list[RolloutResult]]:
-        self._draft.seek(0)
-        rows = (msgspec.json.decode(line, type=RolloutResult) for line in self._draft)
-        return map(list, batched(rows, self.summary.samples))
-
-    def _summarize(self) -> None:
-        for rows in self._drafted():
-            self.summary.add(rows)
-
-    def _unmatched(self) -> dict[str, str]:
-        """Return the rollouts that a new process may help, each with its refused call or ""."""
-        reasons = OTHER_REQUESTS, DOUBTFUL_FAILURE
-        return {name: it.new_call for name, it in self._kept.items() if it.reason in reasons}
-
-    async def _retry_in_new_processes(self) -> None:
-        """Rescore the rollouts that have met another cache of model calls than in their run."""
-        calls = CachedCalls()
-        futile = 0
-        has_progress = True
-        await to_daemon(calls.search, self._unmatched().values(), self._histories())
-        while (before := self._unmatched()) and (has_progress or calls.has_untried):
-            senders = calls.choose_senders(preferred=before)
-            first = senders & before.keys() if senders else set(islice(before, TRIAL_ROLLOUTS))
-            async with self._new_servers(self._settings.specs(1, rescores=True)):
-                await asyncio.gather(*map(self._fill_cache, senders - first))
-                await self._retry(first)
-                if senders or len(self._unmatched()) < len(before):
-                    await self._retry(before.keys() - first)
-            after = self._unmatched()
-            calls.forget_uncached(after.values())
-            has_progress = len(after) < len(before)
-            futile = 0 if has_progress else futile + 1
-            if futile == MAX_FUTILE_PROCESSES:
-                break
-            if not (has_progress or calls.has_untried):
-                await to_daemon(calls.search, after.values(), self._histories())
-
-    async def _confirm_failures(self) -> None:
-        """Rescore the rollouts whose failure is in doubt, apart from those that get stopped."""
-        if doubtful := {name for name, it in self._kept.items() if it.reason == DOUBTFUL_FAILURE}:
-            async with self._new_servers(self._specs):
-                await self._retry(doubtful)
-
-    async def _retry(self, rollout_ids: set[str]) -> None:
-        if rollout_ids:
-            await self._write_draft(self._drafted(), rollout_ids)
-
-    def _histories(self) -> Iterator[History]:
-        return filter(None, map(self._newest_history, list(self._recordings)))
-
-    def _newest_history(self, rollout_id: str) -> History | None:
-        found = self._search.load(self._recordings[rollout_id][-1])
-        return found.history if found else None
-
-    async def _fill_cache(self, rollout_id: str) -> None:
-        """Replay a rollout only for what it leaves in the process."""
-        async with self._slots:
-            if old := await to_daemon(self._newest_history, rollout_id):
-                task = dict(old.task or {})
-                with contextlib.suppress(NotRescored), self._replaying():
-                    await self._replayer.replay(old, task, count(old.run + 1), reruns_tools=False)
-
-    async def _rescored_tasks(
-        self, tasks: Iterable[list[RolloutResult]], only: Container[str] | None
-    ) -> AsyncGenerator[list[RolloutResult], None]:
+    async def _rescored_tasks(self, results: LineFile) -> AsyncGenerator[list[RolloutResult], None]:
         pending = deque[asyncio.Task[list[RolloutResult]]]()
         try:
-            for rows in tasks:
-                pending.append(asyncio.create_task(self._rescore_task(rows, only)))
+            for _, rows in read_tasks(results, self.summary.samples):
+                pending.append(asyncio.create_task(self._rescore_task(rows)))
                 if len(pending) >= TASKS_AHEAD * self._concurrency:
                     yield await pending.popleft()
             while pending:
@@ -396,12 +275,7 @@ class Rescoring:
                 task.cancel()
             await asyncio.gather(*pending, return_exceptions=True)
 
-    async def _rescore_task(
-        self, rows: list[RolloutResult], only: Container[str] | None
-    ) -> list[RolloutResult]:
-        wanted = [row for row in rows if only is None or row.id in only]
-        if not wanted:
-            return rows
+    async def _rescore_task(self, rows: list[RolloutResult]) -> list[RolloutResult]:
         index = rows[0].task_index
         if index not in self._places:
             return [self._keep(row, NotRescored(NO_TASK)) for row in rows]
@@ -412,9 +286,7 @@ class Rescoring:
         if old_names and (names := names_of(task)) and old_names.isdisjoint(names):
             why = NotRescored(OTHER_TASK, f"It was {min(old_names)!r}, and is now {min(names)!r}.")
             return [self._keep(row, why) for row in rows]
-        done = await asyncio.gather(*(self._rescore_or_keep(row, task) for row in wanted))
-        by_sample = {row.sample: row for row in done}
-        new = [by_sample.get(row.sample, row) for row in rows]
+        new = await asyncio.gather(*(self._rescore_or_keep(row, task) for row in rows))
         text = task_text(task)
         # A failed rollout may keep the old task, because --retry-failed has to accept the new one.
         is_current = all(row.task == text or row.failed for row in new)
@@ -428,13 +300,13 @@ class Rescoring:
                 new = await self._rescore(row, task)
             except NotRescored as why:
                 return self._keep(row, why)
-        self._kept.pop(row.id, None)
         self._counts.update(rescored=1, changed=new.reward != row.reward)
         return new
 
     def _keep(self, row: RolloutResult, why: NotRescored) -> RolloutResult:
-        call = new_call_in(why.detail)
-        self._kept[row.id] = _Kept(why.reason, why.detail[:300], call, has_score=not row.failed)
+        self.left[why.reason] += 1
+        self._has_old_scores |= not row.failed
+        self._examples.setdefault(why.reason, f"{row.id}. {why.detail:.300}".rstrip())
         return row
 
     async def _rescore(self, row: RolloutResult, task: dict[str, Any]) -> RolloutResult:
@@ -452,11 +324,10 @@ class Rescoring:
                 old, played, numbers, reruns_tools=self._reruns_tools
             )
         if wire.error_in(reply) and not row.failed:
-            # It may have awaited a task that it shares with a replay whose stop is not known yet.
-            for ended in list(self._replays):
+            for ended in list(self._replays):  # Another's stop may not be known yet.
                 await ended.wait()
             if self._has_stopped_a_replay:
-                raise NotRescored(DOUBTFUL_FAILURE, reply.error or "")
+                raise NotRescored(BESIDE_STOPPED, reply.error or "")
         self._counts.update(reused=reuses_tools)
         try:
             reward = reward_of(reply)
@@ -516,6 +387,8 @@ class Rescoring:
 
     def _publish(self, results: LineFile, draft: IO[bytes]) -> None:
         """Keep the old results and summary under the next free number, and replace them."""
+        draft.flush()
+        os.fsync(draft.fileno())  # NFS reports only now that it has dropped some of it.
         self._backup = results.back_up()
         if self._flaws:
             warn_of_damage(results, self._flaws, self._backup)
@@ -530,7 +403,7 @@ class Rescoring:
         self.summary.restarts = read_restarts(self._folder)
         self.summary.write_chosen(self._folder)
         self.summary.write(self._folder, self._costs)
-        if not any(kept.has_score for kept in self._kept.values()):
+        if not self._has_old_scores:
             generation = {name: getattr(self._earlier, name) for name in GENERATION_SETTINGS}
             evolve(self._settings, **generation).write(self._folder)
         else:

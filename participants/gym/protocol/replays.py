@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,7 +12,6 @@ from quiesce.util.jsontext import digest_of
 
 ROUTE = "/ng-control/v1/replay"
 REQUEST = "request"  # begins the outcome of a replay that makes other calls than its journal has
-DIGEST_CHARS = 8  # of a body's digest in a message
 
 
 @frozen
@@ -41,18 +39,6 @@ def outcome_of(result: Any, error: str | None) -> str:
 def outcome_of_new_call(kind: tuple[str, str, str, str]) -> str:
     """Describe a replay that has ended at a call with this server, method, route and digest."""
     return f"{REQUEST} {digest_of(' '.join(kind))}"
-
-
-def describe_new_call(digest: str) -> str:
-    """Say why a rollout that is scored again gets no reply to the request with this digest."""
-    short = digest[:DIGEST_CHARS]
-    return f"It is scored again, but has made a new model call, with the body {short}."
-
-
-def new_call_in(detail: str) -> str:
-    """Return the digest that `describe_new_call` has put in a refusal's detail, or ""."""
-    found = re.search(rf"with the body ([0-9a-f]{{{DIGEST_CHARS}}})\.", detail)
-    return found[1] if found else ""
 
 
 def describe_difference(rollout_id: str, outcome: str) -> str:

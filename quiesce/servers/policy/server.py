@@ -43,7 +43,6 @@ from quiesce.participants.gym.protocol import work as work_reports
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver, TrackedDict
 from quiesce.participants.gym.protocol.model_routes import generates, suits_any_replica
 from quiesce.participants.gym.protocol.offload import offload_if
-from quiesce.participants.gym.protocol.replays import describe_new_call
 from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.servers.hold.gate import GateView, ServerGate
 from quiesce.servers.hold.part import Part, PartExport
@@ -103,6 +102,7 @@ from quiesce.util.reply import Reply, body_digest, call_id, reply_headers
 
 log = logger("quiesce.gym.policy")
 
+NEW_CALL = "It is scored again, but has made a new model call, with the body {:.8}."
 _REPEATED_FAILURES = (wire.GENERATION_ABORTED, wire.GENERATION_FAILED, wire.REPLY_INCOMPLETE)
 
 LONG_REQUEST_BYTES = 8 * limits.MIB  # Parsing this much takes a few ms; more goes to a thread.
@@ -596,7 +596,7 @@ class PolicyServerCore(Part[CallLedger]):
             names = self._sampler.names[self._replicas.upstreams[ledger.replica]]
             loop_request = await read(sampling, partial(names.renamed, sampling))
             if self._refuses_turns and is_turn and loop_request.is_trained:
-                raise Refused(wire.NOT_RECORDED, describe_new_call(body_digest(body)))
+                raise Refused(wire.NOT_RECORDED, NEW_CALL.format(body_digest(body)))
             replica = self._choose_replica(caller, ledger)
             first_label = self._label(loop_request, replica, version)
             upstream = self._replicas.upstreams[replica]
