@@ -639,7 +639,7 @@ class JobController(RlController):
                 groups[reason] += 1
         for reason, count in groups.items():
             log.warning(
-                "Starting over %s, with the logged replies of the model. Each has a rollout that "
+                "Starting over %s, with any logged replies of the model. Each has a rollout that "
                 "may be wrong, because %s.",
                 counted(count, "group"),
                 describe_reason(reason),

@@ -90,7 +90,7 @@ class Experiment:
                 counted(counts["rescored"], "saved rollout"),
                 f"{counts['changed']:,}",
                 f"{counts['started over']:,}",
-                "" if self.has_sandbox else ", with their logged replies for equal requests",
+                "" if self.has_sandbox else ", with any logged replies for equal requests",
             )
         return bool(counts["changed"] or counts["started over"])
 

@@ -119,9 +119,7 @@ def test_a_session_is_found_on_whichever_replica_has_it() -> None:
 
 def test_the_participant_can_be_imported_without_the_server_extra() -> None:
     """The base installation has none of the packages that the extra `server` brings."""
-    absent = (
-        "import sys; sys.modules |= dict.fromkeys(('httptools', 'starlette', 'uvicorn'))"
-    )
+    absent = "import sys; sys.modules |= dict.fromkeys(('httptools', 'starlette', 'uvicorn'))"
     program = f"{absent}; import quiesce.participants.gym.participant"
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=False
