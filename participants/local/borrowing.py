@@ -6,8 +6,9 @@ an export notes where the state has them, and after a load they are put back in 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from types import MethodType
 from typing import Any
 
 from quiesce.participants.local import pickles, references
@@ -21,7 +22,10 @@ _Link = tuple[Name, Name | None, str]
 
 
 class BorrowedObjects:
-    """The parts of a session's arguments, and the constants of its class, that its state has.
+    """What a session's state has in common with its caller, and with the code of its class.
+
+    The caller can have only parts of the values that have passed between the two: arguments, and
+    the attributes that it has read or set. A replay passes equal values under the same keys.
 
     Args:
         arguments: Those of the session's constructor.
@@ -29,11 +33,20 @@ class BorrowedObjects:
 
     def __init__(self, holder: Holder, arguments: Mapping[str, Any]) -> None:
         self._holder = holder
-        self._arguments = dict(arguments)
+        self._passed = dict(arguments)
+        self._links: list[_Link] = []  # those of the last call that a replay has skipped
+
+    def note_access(self, next_call: int, name: str, value: Any) -> None:
+        """Note an attribute that the caller has read or set."""
+        is_own_method = isinstance(value, MethodType) and value.__self__ is self._holder.target
+        if not (is_own_method or name in self._holder.leave_out or references.is_value(value)):
+            self._passed[f"{name} before call {next_call}"] = value
 
     def shared(self) -> dict[str, list[Any]]:
-        """Return the parts of earlier arguments that other code refers to."""
-        return shared_parts(self._holder.target, self._arguments) if self._arguments else {}
+        """Return the parts of each passed value that other code still refers to."""
+        parts = shared_parts(self._holder.target, self._passed) if self._passed else {}
+        self._passed = {key: value for key, value in self._passed.items() if parts.get(key)}
+        return {key: parts[key] for key in parts.keys() & self._passed.keys()}
 
     def export(
         self, call: int, arguments: Mapping[str, Any], shared: Mapping[str, list[Any]]
@@ -46,43 +59,69 @@ class BorrowedObjects:
         """
         objects = self._in_state()
         new = _by_call(call, arguments)
-        still_shared = {id(part) for parts in shared.values() for part in parts}
-        names = self._names_in(new, objects.keys())
-        names |= self._names_in(self._arguments, still_shared & objects.keys())
-        self._retain(new, names.values())
-        names |= self._names().in_code(objects, ())
+        still_shared = self._ids_below(list(shared.values()))
+        names = self._names().in_code(objects, ())
+        names |= self._names_in(new, objects.keys())
+        names |= self._names_in(self._passed, still_shared & objects.keys())
         if not names:
             return None
+        self._retain(new, names.values())
         outermost = self._in_state(names).keys() & names.keys()
         starts = [(("state",), self._holder.parts())]
         places = references.names_below(starts, outermost, {*self._outside(), *outermost})
         links = [(names[n], places.get(n), self._digest(objects[n])) for n in outermost]
         return pickles.dumps(sorted(links, key=repr), {})
 
-    def skip_call(self, call: int, arguments: Mapping[str, Any], links: bytes) -> None:
-        """Retain those arguments of a replayed call that its saved state refers to."""
-        self._retain(_by_call(call, arguments), [name for name, *_ in pickles.loads(links, {})])
-
-    def put_back(self, links: bytes) -> None:
-        """Replace the copies in the state that has just been loaded, or raise `Untrusted`."""
+    def skip_call(self, call: int, arguments: Mapping[str, Any], links: bytes | None) -> None:
+        """Take the links of a call that a replay skips, or raise `Untrusted`."""
+        saved: list[_Link] = pickles.loads(links, {}) if links else []
+        self._retain(_by_call(call, arguments), [name for name, _, _ in saved])
         names = self._names()
-        saved: list[_Link] = pickles.loads(links, {})
-        originals = [names.resolve(name) for name, _, _ in saved]
-        by_copy = {}
-        for original, (_, place, digest) in zip(originals, saved, strict=True):
+        self._links = []
+        for link in saved:
+            name, _, digest = link
             with suppress(LookupError):
-                if place and self._digest(copy := names.resolve(place)) == digest:
-                    by_copy[id(copy)] = original
-        references.replace_below(self._holder.target, by_copy, self._outside())
+                if self._digest(names.resolve(name)) == digest:
+                    self._links.append(link)
+                    continue
+            if name[0] == "passed":  # A global that changes is no constant, so its copy stays.
+                raise Untrusted("an object of the agent differs from the saved one")
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Put the originals back after the block has loaded a state, or raise `Untrusted`."""
+        of_others = list(self.shared().values())
+        yield
+        names = self._names()
+        links = []
+        for name, place, digest in self._links:
+            with suppress(LookupError):  # Nobody else has the original.
+                links.append((names.resolve(name), name[0], place, digest))
+        shared = self._ids_below(of_others)
+        copies = []
+        originals = {}  # by the id of the copy
+        hidden = []
+        for original, root, place, digest in links:
+            if root == "passed" and shared.isdisjoint(self._ids_below([original])):
+                continue
+            with suppress(LookupError):  # A hook has dropped it.
+                if place is None:
+                    hidden.append(original)
+                elif type(copy := names.resolve(place)) is type(original) and copy is not original:
+                    copies.append(copy)
+                    if self._digest(copy) == digest:
+                        originals[id(copy)] = original
+        references.replace_below(self._holder.target, originals, self._outside())
         in_state = self._in_state()
-        for original in originals:
-            if id(original) not in in_state:
-                kind = type(original).__qualname__
-                raise Untrusted(f"its __setstate__ replaces a {kind} that other code refers to")
+        lost = [it for it in copies if id(it) in in_state]
+        lost += [it for it in hidden if id(it) not in in_state]
+        if lost:
+            kind = type(lost[0]).__qualname__
+            raise Untrusted(f"its __setstate__ replaces a {kind} that other code refers to")
 
     def _retain(self, arguments: Mapping[str, Any], names: Collection[Name]) -> None:
-        used = {name[1] for name in names if name[0] == "arguments"}
-        self._arguments |= {key: arguments[key] for key in arguments.keys() & used}
+        used = {name[1] for name in names if name[0] == "passed"}
+        self._passed |= {key: arguments[key] for key in arguments.keys() & used}
 
     def _in_state(self, stops: Collection[int] = ()) -> dict[int, Any]:
         """Return the state's functions, and its mutable objects that have several references."""
@@ -93,13 +132,18 @@ class BorrowedObjects:
         objects = {n: obj for n, obj in found if not (n in outside or references.is_value(obj))}
         return objects | {id(function): function for function in walk.functions}
 
+    def _ids_below(self, values: list[Any]) -> set[int]:
+        """Return the ids of these values' functions, and of their parts with several references."""
+        walk = Walk(self._outside()).below([values])
+        return {*walk.found, *map(id, walk.functions)} - self._outside()
+
     def _names_in(self, arguments: Mapping[str, Any], wanted: Collection[int]) -> dict[int, Name]:
-        starts = [(("arguments", key), value) for key, value in arguments.items()]
+        starts = [(("passed", key), value) for key, value in arguments.items()]
         return references.names_below(starts, wanted, self._outside())
 
     def _names(self) -> Names:
         kind = type(self._holder.target)
-        return Names({"class": kind, "arguments": self._arguments, "state": self._holder.parts()})
+        return Names({"class": kind, "passed": self._passed, "state": self._holder.parts()})
 
     def _outside(self) -> set[int]:
         return set(map(id, self._holder.outside().values()))

@@ -351,8 +351,10 @@ def replace_below(root: Any, replacements: Mapping[int, Any], stops: Collection[
 
 
 def _set_item(obj: Any, key: Any, value: Any) -> None:
-    if type(key) is tuple:  # `_parts` numbers the items of a dict that has objects as keys.
-        raise TypeError("the keys of a dict cannot be replaced")
+    if type(key) is tuple:  # `_parts` gives whole items for a dict that has objects as keys.
+        key, value = value
+        if key not in obj:
+            raise TypeError("the keys of a dict cannot be replaced")
     obj[key] = value
 
 

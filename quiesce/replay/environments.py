@@ -109,6 +109,8 @@ class Environments:
         name = f"{prefix}{kind}/{self._counts[kind]}"
         self.all.append(environment := Environment(self.run, name, options, state, origin))
         BY_ID[id(environment.target)] = environment
+        if state.has_hooks:
+            _watch_attributes(environment.target.__class__)
         return environment
 
     @property
@@ -204,6 +206,11 @@ class Environment:
     def is_executing(self) -> bool:
         """Whether one of its methods or hooks is running, whose own calls are part of it."""
         return bool(self._executing)
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether an access to an attribute is the agent's, and a load could undo it."""
+        return self.has_hooks and not (self._executing or self.is_plain or self.is_unsaved)
 
     @property
     def _is_in_copied_job(self) -> bool:
@@ -367,8 +374,7 @@ class Environment:
         if saved.delta is None and not saved.is_gone:
             return None
         self._saved = saved
-        if saved.links:
-            self.borrowed.skip_call(call, arguments, saved.links)
+        self.borrowed.skip_call(call, arguments, saved.links)
         if saved.delta is not None:
             self._pickle = binary_deltas.decode(saved.delta, self._pickle)
         reply = None
@@ -391,9 +397,8 @@ class Environment:
         if self.run.temporary_files.path:
             self._retain_temporary_folders()
         export = Export(self._pickle, saved.fingerprint, saved.has_reply)
-        reply = self.state.restore(export, arguments)
-        if saved.links:
-            self.borrowed.put_back(saved.links)
+        with self.borrowed.loading() if saved.links else contextlib.nullcontext():
+            reply = self.state.restore(export, arguments)
         if not self.has_hooks:
             self._plain = self.state.holder.export()
         if self.attaches:
@@ -522,13 +527,21 @@ async def on_loop(work: Callable[[], Any]) -> Any:
 
 @functools.cache
 def _watch_attributes(kind: Any) -> None:
-    """Patch a class, so that no code sees an object of it before its saved state is loaded."""
+    """Patch a class, so that no code sees an object of it before its saved state is loaded.
+
+    That also shows which parts of the state the agent may have.
+    """
 
     def watched(real: Callable[..., Any]) -> Callable[..., Any]:
         def method(self: object, name: str, *value: Any) -> Any:
-            if (environment := BY_ID.get(id(self))) is not None and environment.phase != "ready":
+            if (environment := BY_ID.get(id(self))) is None:
+                return real(self, name, *value)
+            if environment.phase != "ready":
                 environment.before_access(name)
-            return real(self, name, *value)
+            result = real(self, name, *value)
+            if environment.is_watched and not name.startswith("__"):
+                environment.borrowed.note_access(environment.calls, name, *value or [result])
+            return result
 
         return method
 

@@ -165,3 +165,128 @@ def test_a_shared_object_that_a_hook_rebuilds_differently_is_not_loaded(tmp_path
         return seen[-1]
 
     assert Crashes(tmp_path, agent, 1.5 * MODEL_S, kind=None).reply.result == 0
+
+
+class Hooked:
+    def __getstate__(self):
+        return cloudpickle.dumps(vars(self))
+
+    def __setstate__(self, state):
+        vars(self).update(cloudpickle.loads(state))
+
+
+@checkpointed("take", "act", complete=True, leave_out=["action"])
+class Anything(Hooked):
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+    def take(self, task):
+        self.rules = task["rules"]
+
+    def act(self, action):
+        return action(self)
+
+
+def in_a_set():
+    tile = Tile()
+    game = Anything(tile=tile, tiles={tile})
+    return lambda: [game.act(lambda it: it.tile in it.tiles), game.tile is tile]
+
+
+def in_a_closure():
+    rules = []
+    game = Anything(rules=rules, count=lambda: len(rules))
+    return lambda: [game.act(lambda it: it.count()), rules.append(1)]
+
+
+def in_a_grid():
+    game = Anything(grid={(0, 0): FLOOR})
+    return lambda: game.act(lambda it: it.grid[0, 0] is FLOOR)
+
+
+def part_of_an_argument():
+    task = {"rules": []}
+    game = Anything()
+    game.take(task)
+    return lambda: [game.act(lambda it: len(it.rules)), task["rules"].append(1)]
+
+
+def assigned():
+    game = Anything()
+    game.rules = rules = []
+    return lambda: [game.act(lambda it: len(it.rules)), rules.append(1)]
+
+
+def read_and_then_changed():
+    game = Anything(log=[])
+    log = game.log
+    return lambda: [game.act(lambda it: it.log.append(1)), len(log)]
+
+
+def changed_and_then_read():
+    game = Anything(log=[])
+    game.act(lambda it: it.log.append(1))
+    log = game.log
+    return lambda: [game.act(lambda it: len(it.log)), log.append(1)]
+
+
+@pytest.mark.parametrize("crashes_s", CRASHES_S)
+@pytest.mark.parametrize(
+    "make",
+    [
+        in_a_set,
+        in_a_closure,
+        in_a_grid,
+        part_of_an_argument,
+        assigned,
+        read_and_then_changed,
+        changed_and_then_read,
+    ],
+)
+def test_any_way_of_sharing_gives_the_result_of_plain_python(tmp_path, make, crashes_s):
+    async def agent(http, _):
+        play = make()
+        seen = []
+        for turn in range(TURNS):
+            seen.append(play())
+            await chat(http, turn)
+        return seen
+
+    plain = make()
+    played = Crashes(tmp_path, agent, *crashes_s, kind=None)
+
+    assert played.reply.result == [plain() for _ in range(TURNS)]
+    assert played.prompts == ["0", "1", "2", "3", "4"]
+
+
+DECK = []
+
+
+@checkpointed("draw", complete=True, leave_out=["executed"])
+class Dealer(Hooked):
+    def __init__(self):
+        self.deck = DECK
+
+    def __getstate__(self):
+        return cloudpickle.dumps({"deck": self.deck})
+
+    def draw(self, action, executed):
+        Context().run(executed.append, action["turn"])
+        self.last_action = action
+        return self.deck.pop()
+
+
+def test_a_global_that_changes_and_an_argument_that_a_hook_omits_repeat_no_call(tmp_path):
+    executed = []
+
+    async def agent(http, _):
+        DECK[:] = range(TURNS)  # as a new process has it
+        dealer = Dealer()
+        cards = []
+        for turn in range(TURNS):
+            cards.append(dealer.draw({"turn": turn}, executed))
+            await chat(http, turn)
+        return cards
+
+    assert Crashes(tmp_path, agent, 2.5 * MODEL_S, kind=None).reply.result == [4, 3, 2, 1, 0]
+    assert executed == [0, 1, 2, 3, 4]
