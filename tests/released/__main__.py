@@ -4,9 +4,9 @@ It writes the missing files of the release's folder, or those of them that match
 'jobs/*'. Jobs and terminals run the commit's code from git, so they can be added at any time. The
 rest needs a checkout with the commit's packages. Programs and demos come from earlier releases.
 
-This needs the demo's environment. For the NeMo Gym demos, set QUIESCE_GYM_PYTHON to an interpreter
-that has NeMo Gym. Terminals need root and `make .venv-containers/ready`, and 'frameworks/*' needs
-the environment of `make test-agents`.
+This needs the demo's environment, and orjson for a release up to 0.4.0. For the NeMo Gym demos, set
+QUIESCE_GYM_PYTHON to an interpreter that has NeMo Gym. Terminals need root and
+`make .venv-containers/ready`, and 'frameworks/*' needs the environment of `make test-agents`.
 """
 
 from __future__ import annotations
