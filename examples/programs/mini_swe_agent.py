@@ -1,7 +1,7 @@
 """mini-swe-agent, on the chat completions API. Install it into a folder of its own, with the Python
 that runs the server, because the sandbox sees no other one:
 
-python -m venv FOLDER && FOLDER/bin/pip install mini-swe-agent==2.4.6
+python -m venv FOLDER && FOLDER/bin/pip install mini-swe-agent==3.1.0
 """
 
 
@@ -15,6 +15,8 @@ def options(folder):
         "command": [
             f"{folder}/bin/mini",
             *("--yolo", "--exit-immediately", "--model", "openai/policy"),
+            # It cannot look up the policy's context length. Any --config replaces its own file.
+            *("--config", "mini.yaml", "--config", "model.context_window=32768"),
             *("--task", "{task}"),
         ],
         "env": {
