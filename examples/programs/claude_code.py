@@ -34,7 +34,12 @@ def options(folder):
         },
         # A replay needs both options. Claude Code's commands mention its own files, whose names
         # differ at each start. It also prepares its shell with two commands whose results it needs.
-        "random_names": [r"snapshot-bash-[\w-]+\.sh", r"claude-\w+-cwd$"],
+        "random_names": [
+            r"snapshot-bash-[\w-]+\.sh",
+            # It adds a test of its guard for `rm` to each command, until one has really run.
+            r"rm-guard/\w+/rm && (PATH=.*? _cc_rm_ran=1 && )?",
+            r"claude-\w+-cwd( && : .*_cc_rm_ran.*)?$",
+        ],
         "helper_commands": [
             r"^\s*\\builtin echo '--- claude-code-snapshot-started",
             r"^\{ 'eval' .* && env$",
