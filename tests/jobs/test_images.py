@@ -45,7 +45,8 @@ async def play_until_last_turn(job, model, task):
 async def test_snapshots_and_the_archive_have_each_image_once(model, tmp_path):
     async with job_of(model, tmp_path) as job:
         playing = await play_until_last_turn(job, model, {})
-        assert (await job.save()).size_bytes < (TURNS + 2) * SCREEN_CHARS
+        # A call that is slow enough is logged twice: in flight, and with its reply.
+        assert (await job.save()).size_bytes < 2 * TURNS * SCREEN_CHARS
         assert stored_images(tmp_path) == SCREENS[:-1]
         model.release()
         [[rollout]] = await playing
