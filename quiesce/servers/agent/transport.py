@@ -317,7 +317,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
             report_websocket(self._run.scheduler, request.url.host, request.url.port)
         server, route = self._find(request)
         if server == self._router.itself:
-            return await self._router.transports[server].handle_async_request(request)
+            response = await self._router.transports[server].handle_async_request(request)
+            await response.aread()  # The patches of other clients than httpx need its content.
+            return response
         sender = request.extensions.get(other_hosts.SENDER)
         try:
             url = (
