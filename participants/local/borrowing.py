@@ -43,10 +43,13 @@ class BorrowedObjects:
             self._passed[f"{name} before call {next_call}"] = value
 
     def shared(self) -> dict[str, list[Any]]:
-        """Return the parts of each passed value that other code still refers to."""
+        """Return the parts of each passed value that other code still refers to.
+
+        A value without such a part is forgotten.
+        """
         parts = shared_parts(self._holder.target, self._passed) if self._passed else {}
-        self._passed = {key: value for key, value in self._passed.items() if parts.get(key)}
-        return {key: parts[key] for key in parts.keys() & self._passed.keys()}
+        self._passed = {key: value for key, value in self._passed.items() if parts[key]}
+        return {key: parts[key] for key in self._passed}
 
     def export(
         self, call: int, arguments: Mapping[str, Any], shared: Mapping[str, list[Any]]
@@ -84,7 +87,8 @@ class BorrowedObjects:
                 if self._digest(names.resolve(name)) == digest:
                     self._links.append(link)
                     continue
-            if name[0] == "passed":  # A global that changes is no constant, so its copy stays.
+            # A global that differs is no constant, so its link is dropped and its copy stays.
+            if name[0] == "passed":
                 raise Untrusted("an object of the agent differs from the saved one")
 
     @contextmanager

@@ -66,7 +66,7 @@ class SavedState(msgspec.Struct, frozen=True, omit_defaults=True):
         folder: The run's temporary folder, if the state has files in it or names it.
         files: The changes of those files, which `FileHistory` encodes.
         trees: The entries of that folder that are restored whole.
-        links: Where a state that hooks have saved has `BorrowedObjects`.
+        links: The places at which a state that hooks have saved refers to other code's objects.
         has_effects: As in `EnvironmentCall`. It is assumed for a state saved without this field.
     """
 
